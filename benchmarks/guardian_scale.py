@@ -36,8 +36,9 @@ from launcher.common.system import wait_until
 from launcher.config.settings import Settings
 from launcher.node.task_context import TaskContext
 from launcher.replica_group import guardian_requests
-from launcher.run.directory import Manifest, Outputs
+from launcher.run.directory import Outputs
 from launcher.run.mailbox import Mailbox
+from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from tests.simulation.slurm_model import SlurmModel
 

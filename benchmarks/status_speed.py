@@ -22,7 +22,8 @@ from benchmarks.support.arena import REPOSITORY
 from benchmarks.support.results import keep
 from launcher.common.events import Event, append_events
 from launcher.monitor.watcher import CACHE_INTERVAL_SECONDS, SETTLE_SECONDS, update_replay_cache
-from launcher.run.directory import Manifest, Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.manifest import Manifest
 
 GROUPS = 8
 METRICS_INTERVAL = 100

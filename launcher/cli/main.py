@@ -648,7 +648,7 @@ def doctor(
     Exit codes: 0 no check failed, 1 a check failed, 4 a requested check could not be run.
     """
     from launcher.cli.submit_command import CommandLine
-    from launcher.config.settings import resolve_settings
+    from launcher.config.setting_layers import resolve_settings
     from launcher.tools.doctor import run_doctor
 
     line = CommandLine(options=context.obj, args=context.args, config=config, recipe=recipe, profile=profile)
@@ -675,7 +675,7 @@ def gpu_check(
 
     Exit codes: 0 no check failed, 1 a check failed, 2 invalid options or no GPU, 4 a check has not run.
     """
-    from launcher.config.settings import resolve_settings
+    from launcher.config.setting_layers import resolve_settings
     from launcher.tools.gpu_check import check_job
 
     settings = resolve_settings(context.obj, os.environ, profile)

@@ -14,7 +14,8 @@ from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset
 from launcher.jobs.replay import recorded_schedule
 from launcher.preflight import data_rules
-from launcher.run.directory import Manifest, RunDir
+from launcher.run.directory import RunDir
+from launcher.run.manifest import Manifest
 
 
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:

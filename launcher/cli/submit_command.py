@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.system import Echo
 from launcher.config import recipes
-from launcher.config.settings import Settings, profile_path, read_yaml, resolve_settings
+from launcher.config.setting_layers import profile_path, read_yaml, resolve_settings
+from launcher.config.settings import Settings
 from launcher.extras.own_command.parsing.command_parser import settings_from_command
 from launcher.jobs import sbatch_script, submit
 from launcher.jobs.resume import resolve_run_settings

@@ -1,56 +1,33 @@
 """The single definition of every setting: its type, default, environment variable and help text.
 
 The options of `launcher submit`, the settings reference and the validation of YAML files are all derived from
-`Settings`. From highest to lowest precedence, the layers are: command line, environment, run file, cluster profile
-and default value.
+`Settings`.
 """
 
 from __future__ import annotations
 
-import difflib
-import json
 import os
 import re
 import shlex
 import socket
-import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast, get_args, get_origin
 
-import yaml
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 from pydantic.fields import FieldInfo
 
-from launcher.common import project_paths, text_files
-from launcher.common.errors import UsageError
-from launcher.common.import_paths import SAFE_PATH_VARIABLE as SAFE_PATH_VARIABLE
-from launcher.common.network import advertised_host
+from launcher.common import project_paths
 from launcher.common.protocol.rank_settings import RANK_SETTINGS, rank_variables
-from launcher.common.system import SLURM_CONNECTION_VARIABLES, format_command
+from launcher.common.system import format_command
 from launcher.config import cli_defaults, storage_urls
 from launcher.run.run_kind import ALL_KINDS, COMMAND_KINDS, TORCHFT_KINDS, TRAINER_KINDS, RunKind
 
-#: Directory of the cluster profiles.
-PROFILES_DIR = "configs/clusters"
-#: Settings whose values are combined across layers. For all others, the highest layer wins.
-CUMULATIVE_SETTINGS = ("flags", "sbatch_flags", "variables")
-#: Values that reset a setting to its default, unless the setting is cumulative.
-EMPTY_VALUES: tuple[Any, ...] = ("", [], {})
-#: File extensions of run files and profiles.
-YAML_SUFFIXES = (".yaml", ".yml")
-#: Valid ``TFT_`` variables that are not run settings.
-OTHER_VARIABLES = ("TFT_PROFILE", "TFT_LIGHTHOUSE_NAME", "TFT_KIT", "TFT_SHELL")
-#: Contains, as JSON, the original values of the shell variables that are restored for a user's command. A null value
-#: means that the variable was not set.
-SAVED_SHELL_VARIABLE = "TFT_SHELL"
 #: sbatch flags that the launcher sets itself or does not support, in addition to all that start with ``--gpus``.
 RESERVED_SBATCH_FLAGS = (
     *("--array", "--nodes", "--output", "--error", "--export", "--export-file"),
     *("--cluster", "--clusters", "--wait"),
 )
-#: Layer names for the environment and the command line. Other layers are mostly named after their file.
-ENVIRONMENT_LAYER, COMMAND_LINE_LAYER = "$", "command line"
 
 
 # -- Types -------------------------------------------------------------------------------
@@ -74,7 +51,7 @@ def _split_words(value: Any) -> Any:
     return shlex.split(re.sub(r",\s+(?=--)", " ", value)) if isinstance(value, str) else value
 
 
-def _split_flag_entries(args: Any) -> Any:
+def split_flag_entries(args: Any) -> Any:
     """Split list entries that look like a long flag and its value (``--mem 900G``) or like several long flags.
 
     Other entries, and values that are not lists, are returned unchanged.
@@ -157,7 +134,7 @@ RankCount = Annotated[int, Field(ge=1, le=1024)]
 Port = Annotated[int, Field(ge=1, le=65535)]
 ExpandedPath = Annotated[Path, BeforeValidator(expand_home)]
 Words = Annotated[list[str], BeforeValidator(_split_words)]
-SbatchFlags = Annotated[Words, BeforeValidator(_split_flag_entries), AfterValidator(_normalize_sbatch_flags)]
+SbatchFlags = Annotated[Words, BeforeValidator(split_flag_entries), AfterValidator(_normalize_sbatch_flags)]
 
 
 # -- Setting definitions -----------------------------------------------------------------
@@ -188,7 +165,7 @@ def setting(
 
 
 class Settings(BaseModel):
-    """The validated, immutable settings of a run, and their conversion to variables and sbatch flags."""
+    """The validated, immutable settings of a run."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
     _sources: dict[str, str] = {}
@@ -385,14 +362,6 @@ class Settings(BaseModel):
     quorum_each_step: bool = setting(False, kinds=TRAINER_KINDS)
     """Request a quorum at every step, as torchft does, instead of only when the quorum needs to change."""
 
-    @classmethod
-    def from_task_env(cls, env: Mapping[str, str]) -> Settings:
-        """Read and validate the settings in a task's environment, and look up the node's address unless it is set."""
-        settings = merge_layers((ENVIRONMENT_LAYER, settings_in_env(env)))
-        if "node_address" in settings.model_fields_set:
-            return settings
-        return settings.model_copy(update={"node_address": advertised_host(settings.interface)})
-
     @property
     def has_environment(self) -> bool:
         """Whether `environment` has ``bin/activate`` or, like a conda environment, at least ``bin/python``."""
@@ -447,80 +416,26 @@ class Settings(BaseModel):
         """The user's command, formatted for display, or "" if the run has none."""
         return format_command(self.script, self.flags) if self.kind.has_own_environment else ""
 
-    def task_env(self, env: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment variables to add to ``env`` in order to pass these settings to the Slurm tasks.
-
-        They include the explicit settings, an empty value for each setting that was reset, and internal variables.
-
-        ``env`` is the submitter's environment. Its variables take precedence over those in the `variables` setting.
-        """
-        variables = {name: text for name, text in self.variables.items() if name not in env}
-        for name in self.model_fields_set:
-            if VARIABLES.get(name, "").startswith(("TFT_", "TORCHFT_")):
-                variables[VARIABLES[name]] = to_env_value(getattr(self, name))
-        # Clear the variable of each setting that was reset, so that the inherited value does not apply again.
-        variables |= {VARIABLES[name]: "" for name in self._sources.keys() - self.model_fields_set if name in VARIABLES}
-
-        if self.container and self.variables:  # With pyxis, the image's variables win unless they are listed here.
-            names = [*self.variables, *filter(None, [env.get("PYXIS_CONTAINER_ENV")])]
-            variables["PYXIS_CONTAINER_ENV"] = ",".join(names)
-        if self.kind.is_user_code:
-            variables.pop("TFT_EXTRA_ARGS", None)  # The flags are already part of the command.
-        if self.kind.has_own_environment:
-            # Save the variables that change when the launcher activates its environment or starts a process.
-            saved_names = ("USER", "VIRTUAL_ENV", "VIRTUAL_ENV_PROMPT", SAFE_PATH_VARIABLE)
-            variables[SAVED_SHELL_VARIABLE] = json.dumps({name: env.get(name) for name in saved_names})
-            if project_paths.shadowing_module():  # The tasks must not import it in place of the launcher.
-                variables[SAFE_PATH_VARIABLE] = "1"
-        if (scripts_root := project_paths.scripts_root()) or "TFT_KIT" in env:
-            variables["TFT_KIT"] = scripts_root
-        if self.command and not self.ranks_per_node:  # The command determines its own rank count.
-            return variables
-        return variables | {"TFT_RANKS_PER_NODE": str(self.local_world_size)}
-
     def rank_env(self) -> dict[str, str]:
         """Return the ``TFT_`` variables for the settings that the ranks read, including those at their default."""
         return rank_variables(**{name: getattr(self, name) for name in RANK_SETTINGS})
 
-    def to_sbatch_flags(self) -> list[str]:
-        """Return the sbatch flags for these settings, which override the job script's directives.
-
-        The flags cover the array, nodes, GPUs and Slurm options. If only some of a node's GPUs are requested, the node
-        is shared, with a fixed number of CPUs and amount of memory per GPU. If the user's ``#SBATCH`` lines request
-        GPUs, they take precedence unless `gpus_per_node` was set explicitly.
-        """
-        flags = [f"--array=0-{self.num_array_tasks - 1}" if self.num_array_tasks > 1 else "--array=0", "--export=ALL"]
-        # Slurm allocates as many nodes as are free. Spare nodes stay idle.
-        max_nodes = self.nodes_per_replica + self.spare_nodes
-        if self.min_nodes < max_nodes:
-            flags.append(f"--nodes={self.min_nodes}-{max_nodes}")
-            # With --no-kill, only the job script can stop a job that lost its first node. The scripts in this directory
-            # may be from an older version that does not do that.
-            if "tft_outlive_first_node" in project_paths.find_file(project_paths.COMMON_SCRIPT).read_text():
-                flags.append("--no-kill")
-        elif self.nodes_per_replica > 1 or self.lines:
-            flags.append(f"--nodes={self.nodes_per_replica}")
-        if 0 < self.requested_gpus < self.gpus_per_node:
-            # Share the node. `--oversubscribe` is equivalent, but since Slurm 23.02, sbatch rejects it if the job
-            # script has `--exclusive`. The CPUs and memory per GPU are chosen so that an H100 node fits eight shares.
-            flags += [
-                "--exclusive=oversubscribe",
-                f"--cpus-per-task={self.requested_gpus * 8}",
-                f"--mem={self.requested_gpus * 64}G",
-            ]
-        gpus = f"{self.gpu_type and f'{self.gpu_type}:'}{self.requested_gpus}" if self.requested_gpus else ""
-        if "gpu" in " ".join(self.lines) and "gpus_per_node" not in self.model_fields_set:
-            gpus = "".join(re.findall(r"--gpus-per-node[= ](\S+)", " ".join(self.lines))[-1:])
-        flags.append(f"--gpus-per-node={gpus}")  # Always override the job script's GPU count.
-
-        for name, flag in SBATCH_FLAGS.items():
-            if value := getattr(self, name):
-                flags.append(f"{flag}={value}")
-        return [*flags, *self.sbatch_flags]
+    def record_sources(self, sources: Mapping[str, str]) -> None:
+        """Record which layers set or reset each setting."""
+        self._sources.update(sources)
 
     def source_of(self, name: str) -> str:
         """Return the layers that set a setting, such as ``command line`` or ``$TFT_ENV``, or else ``default``."""
         return self._sources.get(name, "default")
+
+    @property
+    def reset_names(self) -> set[str]:
+        """The names of the settings that a layer reset to their default."""
+        return self._sources.keys() - self.model_fields_set
+
+    def record_unused_python(self, source: str) -> None:
+        """Record that the `python` setting of the layer ``source`` was dropped."""
+        self._unused_python_source = source
 
     @property
     def unused_python_source(self) -> str:
@@ -576,283 +491,3 @@ OPTIONS = {
     for name, field in Settings.model_fields.items()
     if field.description and name not in ("config", "flags", "variables")
 }
-
-
-# -- Resolving the layers ----------------------------------------------------------------
-
-
-def without_job_variables(env: Mapping[str, str]) -> dict[str, str]:
-    """Return ``env`` without its ``SLURM_`` and ``SRUN_`` variables, except those needed to reach Slurm.
-
-    The removed variables may come from an enclosing Slurm job.
-    """
-    job_prefixes = ("SLURM_", "SRUN_")
-    return {
-        name: value
-        for name, value in env.items()
-        if name in SLURM_CONNECTION_VARIABLES or not name.startswith(job_prefixes)
-    }
-
-
-def resolve_settings(
-    options: Mapping[str, Any],
-    env: Mapping[str, str],
-    profile: str = "",
-    base_layer: tuple[str, Mapping[str, Any]] = ("", {}),
-    *,
-    keep_unused_python: bool = False,
-) -> Settings:
-    """Return the settings from the options, environment variables, run file and profile, in that order of precedence.
-
-    If neither `environment` nor `container` is set, this process's Python environment replaces the default ``.env`` in
-    two cases: if ``.env`` is missing, or if this process's environment comes from `make recipes`. Raises UsageError for
-    invalid settings.
-
-    Args:
-        options: The command-line values. ``config`` may name a run file: a YAML file with settings and, optionally, a
-            profile name.
-        env: The environment variables.
-        profile: The cluster profile, as a name in configs/clusters or a path.
-        base_layer: The name and values of a layer that all other layers override.
-        keep_unused_python: Keep `python` even if there is no script, so that the interpreter can be tested.
-    """
-    env = without_job_variables(env)
-    options = dict(options)
-    if not options.get("config"):
-        options.pop("config", None)  # No config was specified.
-    run_file = ""
-    run_values: dict[str, Any] = {}
-    if str(options.get("config") or "").lower().endswith(YAML_SUFFIXES):
-        run_file = expand_home(str(options.pop("config")))
-        run_values = expand_layer(run_file, read_yaml(Path(run_file)), env)
-        text_files.reject_empty_config(run_file, run_values, options.get("flags") or ())
-    run_profile = str(run_values.pop("profile", None) or "")
-
-    layers = [base_layer]
-    profile_source = "--profile" if profile else "$TFT_PROFILE" if env.get("TFT_PROFILE") else run_file
-    if profile := profile or env.get("TFT_PROFILE") or run_profile:
-        path = profile_path(profile, profile_source)
-        layers.append((str(path), expand_layer(str(path), read_yaml(path), env)))
-    layers.append((run_file, run_values))
-    layers += [
-        (layer, expand_layer(layer, values, env))
-        for layer, values in ((ENVIRONMENT_LAYER, settings_in_env(env)), (COMMAND_LINE_LAYER, options))
-    ]
-    settings = merge_layers(*layers)
-    if settings.python and not settings.script and not keep_unused_python:
-        replicas = {} if settings.replicas else {"replicas": "1"}  # `python` made this setting optional.
-        without_python = {**options, **replicas, "config": run_file or options.get("config"), "python": ""}
-        trainer_settings = resolve_settings(without_python, env, profile, base_layer)
-        trainer_settings._unused_python_source = settings.source_of("python")
-        return trainer_settings
-
-    is_explicit = "environment" in settings.model_fields_set
-    has_recipes = Path(sys.prefix, "recipes").is_dir()  # The environment from `make recipes`, a superset of .env.
-    if is_explicit or settings.container or (settings.has_environment and not has_recipes):
-        return settings
-    return merge_layers(("this command", {"environment": sys.prefix}), *layers)
-
-
-def expand_layer(layer: str, options: Mapping[str, Any], env: Mapping[str, str]) -> dict[str, Any]:
-    """Return one layer's values with ``$VARIABLES`` expanded, and with ``none`` converted to a reset to the default.
-
-    For a setting that is a path or is empty by default, ``none`` or ``false`` becomes "", which resets the setting.
-
-    The shell commands `after_checkpoint` and `on_alert` are never expanded. A value from the command line or the
-    environment is expanded only if it starts with ``$``, and never for the config, script, interpreter, `flags` or
-    `resume_args`. Raises UsageError if a variable cannot be expanded.
-    """
-    is_from_shell = layer in (ENVIRONMENT_LAYER, COMMAND_LINE_LAYER)
-    values = {}
-    for name, text in options.items():
-        # Users familiar with Python or YAML reset a string, path or list with ``none`` or ``false``. Numbers are
-        # excluded, because ``none`` could mean 0 instead of the default.
-        field = Settings.model_fields.get(name)
-        can_be_empty = field is not None and (field.default in EMPTY_VALUES or isinstance(field.default, Path))
-        if can_be_empty and isinstance(text, str) and text.lower() in ("none", "false"):
-            values[name] = ""
-            continue
-
-        # The two hook commands run in a shell, which expands their variables. Values from the command line or
-        # environment have already been through a shell, except for a single-quoted path that starts with a variable.
-        is_literal = name in ("config", "flags", "resume_args", "script", "python") or not str(text).startswith("$")
-        if name in ("after_checkpoint", "on_alert") or (is_from_shell and is_literal):
-            values[name] = text
-            continue
-        try:
-            values[name] = expand_variables(text, {"HOME": os.path.expanduser("~"), **env})
-        except ValueError as error:
-            raise UsageError(f"{source_label(name, layer)}: {name}: {error}") from None
-        if name in ("flags", "resume_args"):
-            values[name] = _split_flag_entries(values[name])
-    return values
-
-
-def expand_variables(raw: Any, env: Mapping[str, str]) -> Any:
-    """Expand variables in a string, list or dict, raising ValueError for an empty or unset one without a default.
-
-    The values of a dict can refer to its earlier keys.
-
-    Raises:
-        ValueError: A variable has no value and no default, or a string starts with an unsupported shell expansion.
-    """
-    # Matches ``$HOME``, ``${HOME}``, ``${HOME:-/home/me}``, the start of any other expansion, or an escaped ``$``.
-    pattern = r"\\\$|\$([A-Za-z_]\w*)|\$\{(\w+)(?::?-([^}]*))?\}|(\$[({]|`)"
-
-    def replacement(match: re.Match[str]) -> str:
-        """Return the text that replaces one match, such as a variable's value or its default.
-
-        Raises ValueError if a variable has neither, or if the string starts with unsupported shell syntax.
-        """
-        name = match[1] or match[2]
-        if match[4] and match.start():  # Later in a string, it may be part of a path or of plain text.
-            return match[4]
-        if match[4]:
-            raise ValueError(f"{match[4]} is shell syntax, which is not supported here; write the literal value")
-        if name and not env.get(name) and match[3] is None:
-            raise ValueError(
-                f"${name} is empty or not set; export it, or write the literal value. (A job's variables exist only "
-                "on its nodes.) "
-                r"For a literal dollar sign, write \$"
-            )
-        return (env.get(name) or match[3]) if name else "$"
-
-    if isinstance(raw, dict):
-        scope = dict(env)
-        for name, text in raw.items():
-            if text is not None:
-                scope[name] = expand_variables(text, scope)
-        return {name: text and scope[name] for name, text in raw.items()}
-    if isinstance(raw, list):
-        return [expand_variables(item, env) for item in raw]
-    return re.sub(pattern, replacement, raw) if isinstance(raw, str) else raw
-
-
-def settings_in_env(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings whose variables are non-empty in ``env``, or raise UsageError for an unknown ``TFT_`` name.
-
-    Empty variables count as unset, because scripts often export them.
-    """
-    known = {*VARIABLES.values(), *OTHER_VARIABLES}
-    if unknown := [name for name in env if name.startswith("TFT_") and name not in known]:
-        matches = difflib.get_close_matches(unknown[0], known, n=1)
-        hint = f"; did you mean {matches[0]}?" if matches else "; unset it"
-        raise UsageError(f"{unknown[0]} is not a launcher variable{hint}")
-    return {name: env[variable] for name, variable in VARIABLES.items() if env.get(variable)}
-
-
-def profile_path(name: str, source: str = "--profile") -> Path:
-    """Return the path of a cluster profile, given its name or file name.
-
-    Raises UsageError if the profile does not exist. The message names ``source``, which selected the profile.
-    """
-    is_file = name.lower().endswith(YAML_SUFFIXES)
-    names = (
-        [expand_home(name), f"{PROFILES_DIR}/{name}"]
-        if is_file
-        else [f"{PROFILES_DIR}/{name}{suffix}" for suffix in YAML_SUFFIXES]
-    )
-    path = next(filter(Path.is_file, map(project_paths.find_file, names)), Path(names[0]))
-    if not path.is_file():
-        available = ", ".join(file.removesuffix(".yaml") for file in project_paths.list_files(PROFILES_DIR, "*.yaml"))
-        raise UsageError(f"{source}: no cluster profile {path}; available profiles: {available}")
-    return path
-
-
-class StringOnlyLoader(yaml.BaseLoader):  # type: ignore[misc]
-    """A YAML loader that rejects duplicate keys and reads non-null scalars as strings, so 24:00:00 is not a number.
-
-    ``null``, ``~`` and blank values become None, so that a template can contain unfilled lines. Duplicate keys are
-    rejected, because the first value would be lost silently.
-    """
-
-    def construct_scalar(self, node: Any) -> Any:
-        """Return a scalar as a string, or None if it is an unquoted null or blank value."""
-        is_null = node.style is None and node.value in ("", "~", "null", "Null", "NULL")
-        return None if is_null else super().construct_scalar(node)
-
-    def construct_mapping(self, node: Any, deep: bool = False) -> Any:
-        """Return a mapping as a dict, or raise ConstructorError if it has a duplicate key."""
-        names = [key.value for key, _ in node.value]
-        if duplicates := [name for name in names if names.count(name) > 1]:
-            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {duplicates[0]}", node.start_mark)
-        return super().construct_mapping(node, deep)
-
-
-def read_yaml(path: Path) -> dict[str, Any]:
-    """Return the mapping in a run file or profile ({} if empty). Raises UsageError if it is unreadable or invalid."""
-    try:
-        text = text_files.read(path).replace("\N{NO-BREAK SPACE}", " ")  # Common in text copied from a web page.
-        if fence := re.search(r"^\s*(```|~~~)", text, re.MULTILINE):
-            raise ValueError(f"remove the Markdown code fences ({fence[1]}) from this file")
-        if quote := re.search(r"^[^#\n]*[:,[-] *([\u2018-\u201f][^\n]*)", text, re.MULTILINE):
-            raise ValueError(f'use "straight quotes" instead of the curly quotes in {quote[1]}')
-        content = yaml.load(text, Loader=StringOnlyLoader)  # noqa: S506
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}") from error
-    except (yaml.YAMLError, ValueError) as error:
-        raise UsageError(f"{path} is not valid YAML: {' '.join(str(error).split())}") from error
-    if not isinstance(content or {}, dict):
-        raise UsageError(f"{path} must contain `key: value` pairs, such as `partition: h100`")
-    return content or {}
-
-
-def merge_layers(*layers: tuple[str, Mapping[str, Any]]) -> Settings:
-    """Merge layers into validated settings: later values win, empty ones reset, and flags and variables accumulate.
-
-    Each layer is a ``(source, values)`` pair. None is skipped, as is an empty value for one of `CUMULATIVE_SETTINGS`. A
-    layer that sets `python` replaces the earlier `flags` with its own instead of adding to them. Raises UsageError for
-    an invalid value.
-    """
-    values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
-    for layer, options in layers:
-        validated = _validate_layer(layer, options)
-        for name, text in options.items():
-            if text is None or (text in EMPTY_VALUES and name in CUMULATIVE_SETTINGS):
-                continue
-
-            source = source_label(name, layer)
-            is_command_flags = name == "flags" and options.get("python")  # A profile's flags are meant for torchtitan.
-            if text in EMPTY_VALUES:
-                values.pop(name, None)
-            elif name in CUMULATIVE_SETTINGS and name in values and not is_command_flags:
-                lower, higher = values[name], getattr(validated, name)
-                values[name] = lower | higher if isinstance(lower, dict) else lower + higher
-                source = f"{sources[name]}, {source}"
-            else:
-                values[name] = getattr(validated, name)
-            sources[name] = source
-
-    settings = Settings(**values)
-    settings._sources.update(sources)
-    return settings
-
-
-def _validate_layer(layer: str, options: Mapping[str, Any]) -> Settings:
-    """Return one layer's non-empty values as `Settings`, or raise UsageError with one line per invalid value."""
-    names = Settings.model_fields.keys()
-    try:
-        return Settings(
-            **{name: text for name, text in options.items() if text not in (None, *EMPTY_VALUES) or name not in names}
-        )
-    except ValidationError as error:
-        raise UsageError("\n".join(_format_validation_error(layer, detail) for detail in error.errors())) from None
-
-
-def source_label(name: str, layer: str) -> str:
-    """Return a setting's source for messages: ``$VARIABLE`` for the environment layer, otherwise the layer's name."""
-    return f"${VARIABLES[name]}" if layer == ENVIRONMENT_LAYER else layer
-
-
-def _format_validation_error(layer: str, error: Mapping[str, Any]) -> str:
-    """Format a pydantic error as a line with its source and setting, hinting at typos and omitting possible secrets."""
-    name = str(error["loc"][0])
-    if error["type"] == "extra_forbidden":
-        matches = difflib.get_close_matches(name, Settings.model_fields, n=1)
-        hint = f"; did you mean {matches[0]}?" if matches else "; see docs/reference/settings.md for the list"
-        return f"{layer}: {name} is not a setting{hint}"
-
-    message = error["msg"].removeprefix("Value error, ").partition(", unable to")[0].replace("'', ", "")
-    omit_input = name == "variables" or error["type"] == "value_error"  # Omit the input: it may be a secret.
-    return f"{source_label(name, layer)}: {name}: {message}" + ("" if omit_input else f", not {error['input']!r}")

@@ -24,7 +24,9 @@ from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import create_once
 from launcher.common.import_paths import module_argv
 from launcher.common.system import Echo, format_command
-from launcher.config.settings import SBATCH_FLAGS, Settings, without_job_variables
+from launcher.config.sbatch_inputs import to_task_env
+from launcher.config.setting_layers import without_job_variables
+from launcher.config.settings import SBATCH_FLAGS, Settings
 from launcher.extras.own_command.parsing.command_parser import read_command_script, shell_index
 from launcher.extras.own_command.parsing.script_copy import (
     COPY_MARKER_VARIABLE,
@@ -166,7 +168,7 @@ def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit
     name = os.path.basename(argv[command_script_index(argv)])
     default_flags = ["--requeue", "--open-mode=append", f"--job-name={name}", *sbatch_flags_for(settings, inherited)]
 
-    task_env = {**settings.task_env({}), "TFT_OUTPUTS": str(settings.outputs.absolute())}
+    task_env = {**to_task_env(settings, {}), "TFT_OUTPUTS": str(settings.outputs.absolute())}
     program = [str(Path(sys.prefix, "bin", "launcher"))]
     program = program if os.path.exists(program[0]) else module_argv("launcher")
     start = shlex.join(["env", *(f"{name}={text}" for name, text in task_env.items()), *program, "run", "--requeue"])

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from launcher.common.errors import KitError
 from launcher.common.events.launcher_log import log_error
 from launcher.config.settings import Settings
-from launcher.run.directory import Manifest, RunDir
+from launcher.run.directory import RunDir
+from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 
 

@@ -19,7 +19,8 @@ from launcher.common.errors import KitError
 from launcher.config import flag_lists
 from launcher.config.extra_fields import with_datasets_as_strings
 from launcher.data.tokens import TOKENIZER_FILE
-from launcher.run.directory import Manifest, Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.manifest import Manifest
 
 #: torchtitan's default for ``training.seq_len``.
 DEFAULT_SEQ_LEN = 2048

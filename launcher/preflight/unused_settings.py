@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from launcher.config.settings import APPLICABLE_KINDS, COMMAND_LINE_LAYER, SBATCH_FLAGS, Settings
+from launcher.config.setting_layers import COMMAND_LINE_LAYER
+from launcher.config.settings import APPLICABLE_KINDS, SBATCH_FLAGS, Settings
 from launcher.run.run_kind import RunKind, describe_kinds
 
 #: Settings that only affect what is requested from Slurm.

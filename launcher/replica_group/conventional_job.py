@@ -9,6 +9,7 @@ from pathlib import Path
 from launcher.common.errors import UsageError
 from launcher.common.events.launcher_log import log_error, log_line
 from launcher.common.network import free_port
+from launcher.config.setting_layers import read_task_settings
 from launcher.config.settings import Settings
 from launcher.node.launch_spec import (
     TRAINER_MODULE,
@@ -33,7 +34,7 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
     """
     if "SLURM_JOB_ID" not in env:
         raise UsageError("not in a Slurm job: submit with `sbatch -N 2 llama3.1-8b-pretraining.sh`")
-    settings = Settings.from_task_env({**env, "TFT_METHOD": ""})
+    settings = read_task_settings({**env, "TFT_METHOD": ""})
     nodes = job_node_names(env, slurm)
     training = checks.check_training(settings.model_copy(update={"nodes_per_replica": len(nodes)}))
     log_line(f"launching on {', '.join(nodes)}")

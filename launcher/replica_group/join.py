@@ -15,6 +15,7 @@ from launcher.common.files import exists_in_listing
 from launcher.common.project_paths import SCRIPT_JOB, TORCHTITAN_JOB
 from launcher.common.protocol.exit_causes import ExitInfo, Next
 from launcher.config import recipes
+from launcher.config.setting_layers import read_task_settings
 from launcher.config.settings import Settings
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import format_url, unreachable_message
@@ -24,7 +25,8 @@ from launcher.node.image_setup import installed_version
 from launcher.node.task_context import TaskContext
 from launcher.preflight import unused_settings
 from launcher.preflight.checks import PreflightResult
-from launcher.run.directory import Manifest, Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 
 #: Settings that a run inherits when it continues from another run's checkpoint.
@@ -54,7 +56,7 @@ def join_run(
     Raises:
         UsageError: This process is not an array task, or the task does not match the run.
     """
-    settings = Settings.from_task_env(env)
+    settings = read_task_settings(env)
     if "SLURM_ARRAY_TASK_ID" not in env:
         job = f"{SCRIPT_JOB} my_train.py" if script else TORCHTITAN_JOB
         raise UsageError(

@@ -51,20 +51,16 @@ import os
 import re
 import shlex
 import socket
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from typing import Any
 
 from launcher.common import text_files
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.events import node_events_path
 from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.common.package_copy import COPIES_PREFIX
-from launcher.common.system import format_command
-from launcher.run.reproducibility import DETERMINISTIC_FLAG, Reproducibility
+from launcher.run.manifest import Manifest
 from launcher.run.run_kind import RunKind
-from launcher.run.training_plan import Plan
 
 #: Marker file for a run that has trained its last step.
 FINISHED_FILE = "finished.json"
@@ -82,125 +78,6 @@ NODES_DIR = "nodes"
 
 #: Maximum duration of a profile. A trace grows by megabytes per second.
 MAX_PROFILE_SECONDS = 60.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Manifest(Plan):
-    """The properties that are fixed for the lifetime of a run. The field names are the keys of ``run.json``."""
-
-    run: str
-    array_job_id: int
-    group_size: int
-    """Initial number of replica groups."""
-    ranks_per_group: int
-    nodes_per_group: int = 1
-    fewest_nodes: int = 0
-    """Minimum number of nodes with which a group can train, or 0 if it requires all of them."""
-    config: str
-    """Path of the torchtitan config file; empty for a user's script or command."""
-    extra_args: tuple[str, ...] = ()
-    script: str = ""
-    """The user's training script, or the first word of the user's command; empty if one of the trainers is used."""
-    script_args: tuple[str, ...] = ()
-    trainer: str = "kit"
-    """``kit`` for the built-in trainer, or ``torchtitan`` for torchtitan's training step."""
-    python: str = ""
-    """Interpreter of the user's environment that runs the script; empty for the launcher's interpreter."""
-    lighthouse: str = ""
-    """URL of the lighthouse when the run started, which may have moved since; empty for a run without torchft."""
-    lighthouse_name: str = ""
-    """Name of the lighthouse's directory, which contains its current address."""
-    has_secret: bool = False
-    """Whether the replica groups authenticate with the lighthouse's secret. Those of version 1.4 do not."""
-    sums: str = "integers"
-    """A format marker, not the ``--sums`` setting: ``tree`` since version 1.1, and absent in older manifests."""
-    after_checkpoint: str = ""
-    """Command that the guardian runs after each checkpoint."""
-    on_alert: str = ""
-    """Command that the guardian runs for each alert."""
-    storage: str = ""
-    """Object storage URL to which this run's checkpoints are uploaded; empty if uploads are disabled."""
-    keep_every: int = 0
-    """Step interval of the checkpoints that are never deleted from disk."""
-    compare_every: int | None = None
-    """Step interval of the silent data corruption check, 0 if it is disabled, or None in older manifests."""
-    folder: str = ""
-    """Path of the run directory when the run started."""
-    submitted_by: str = ""
-    created: float = 0.0
-    versions: Mapping[str, str] = field(default_factory=dict)
-    settings: Mapping[str, Any] = field(default_factory=dict)
-    """The contents of the config file."""
-    hardware: Mapping[str, Any] = field(default_factory=dict)
-    """The settings that describe the hardware. `submit --resume` reuses them."""
-
-    @property
-    def kind(self) -> RunKind:
-        """The kind of run: what trains (a trainer, or a user's script or command), and whether it uses torchft."""
-        return RunKind.derive(
-            trainer=self.trainer, script=self.script, python=self.python, has_replica_groups=bool(self.lighthouse)
-        )
-
-    @property
-    def is_version_1_0(self) -> bool:
-        """Whether version 1.0 of the launcher started the run, which is inferred from the format marker `sums`."""
-        return self.sums == "integers"
-
-    @property
-    def can_grow(self) -> bool:
-        """Whether the run can scale beyond its initial number of replica groups.
-
-        Only a run of the built-in trainer that synchronizes at every step can. In other runs, the initial groups split
-        the data.
-        """
-        return self.kind is RunKind.BUILTIN_TRAINER and self.sync_every == 1
-
-    def reproducibility(self, groups: int) -> Reproducibility:
-        """Return whether the run is reproducible and checked for corruption while it has ``groups`` replica groups."""
-        # Manifests without `compare_every` may also lack `deterministic`.
-        is_in_config = self.settings.get("debug", {}).get("deterministic") or DETERMINISTIC_FLAG in self.extra_args
-        return Reproducibility(
-            kind=self.kind,
-            method=self.method,
-            is_on_gpus=self.hardware.get("device", "cuda") == "cuda",
-            deterministic=self.deterministic or (self.compare_every is None and is_in_config),
-            deterministic_warn_only=self.deterministic_warn_only,
-            compare_every=self.compare_every,
-            groups=groups,
-            is_elastic=self.batch_schedule == "elastic",
-        )
-
-    @property
-    def display_command(self) -> str:
-        """The user's command, formatted for display, or "" if the run has none."""
-        return format_command(self.script, self.script_args) if self.kind.has_own_environment else ""
-
-    @property
-    def is_plain_command(self) -> bool:
-        """Whether the run is a single user command without replica groups."""
-        return self.kind is RunKind.PLAIN_COMMAND
-
-    @property
-    def uses_torchft(self) -> bool:
-        """Whether the run has replica groups that form a quorum.
-
-        Otherwise it is a single job, typically torchrun: it has no lighthouse, and training stops while it is down.
-        """
-        return self.kind is not RunKind.PLAIN_COMMAND
-
-    @property
-    def may_save_on_cancel(self) -> bool:
-        """Whether the run writes checkpoints or runs the user's code, so that a cancellation should wait for a save."""
-        return self.saves or self.kind.is_user_code
-
-    @property
-    def min_nodes(self) -> int:
-        """Minimum number of nodes with which one replica group can train: all of them, unless `fewest_nodes` is set."""
-        return self.fewest_nodes or self.nodes_per_group
-
-    @property
-    def ranks_per_node(self) -> int:
-        return self.ranks_per_group // self.nodes_per_group
 
 
 @dataclass

@@ -6,7 +6,7 @@ Each fallback requires less of the cluster than the previous one.
 from __future__ import annotations
 
 from launcher.common.protocol.exit_causes import Cause
-from launcher.run.directory import Manifest
+from launcher.run.manifest import Manifest
 
 #: Causes that may stem from the network between replica groups. Errors with other causes include their own advice.
 POSSIBLE_NETWORK_CAUSES = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)

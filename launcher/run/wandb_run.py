@@ -24,8 +24,9 @@ from launcher.common.events import append_events
 from launcher.common.events.event_types import CancelEvent
 from launcher.common.files import exists_in_listing
 from launcher.common.parent import descendants, proc_stat, process_name
-from launcher.run.directory import Manifest, RunDir
+from launcher.run.directory import RunDir
 from launcher.run.mailbox import request_shutdown
+from launcher.run.manifest import Manifest
 
 #: Timeouts in seconds for starting and finishing a W&B run. The client's own error reporting is disabled, because it
 #: would delay process exit by another 20 s.

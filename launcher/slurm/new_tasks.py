@@ -23,7 +23,7 @@ from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import exists_in_listing, read_json
 from launcher.common.project_paths import TORCHTITAN_JOB
-from launcher.config.settings import Settings, without_job_variables
+from launcher.config.setting_layers import read_task_settings, without_job_variables
 from launcher.run.directory import RunDir
 from launcher.slurm import job_script
 from launcher.slurm.commands import Slurm, sbatch_variables
@@ -127,7 +127,7 @@ def submit_replacements(
     submission = record or Submission(
         flags=[
             f"--nodes={manifest.nodes_per_group}",
-            f"--signal=B:USR2@{Settings.from_task_env(env).notice:.0f}",
+            f"--signal=B:USR2@{read_task_settings(env).notice:.0f}",
             "--export=ALL",
         ],
         job=["", manifest.script, *manifest.script_args] if manifest.script else [],

@@ -22,7 +22,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from launcher.common.errors import KitError, QueryError
-from launcher.run.directory import Manifest, RunDir
+from launcher.run.directory import RunDir
+from launcher.run.manifest import Manifest
 
 #: Tolerated difference between the clocks of the machines that submit a job and that create its run, in seconds.
 MAX_CLOCK_OFFSET_SECONDS = 600.0

@@ -26,7 +26,8 @@ from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import connection_problem
 from launcher.lighthouse.registry import is_supervisor_alive
 from launcher.lighthouse.relay import Relay
-from launcher.run.directory import Manifest, Outputs
+from launcher.run.directory import Outputs
+from launcher.run.manifest import Manifest
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 

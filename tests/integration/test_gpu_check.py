@@ -19,7 +19,7 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.common.protocol.transport import Transport
 from launcher.common.system import process_identity
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.node import transport_choice
 from launcher.run.directory import Outputs
 from launcher.tools.gpu_check import check_context, exchange_checks, model_checks, script_checks

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import wandb
 
-from launcher.config.settings import Settings
+from launcher.config.setting_layers import read_task_settings
 from launcher.monitor.exporters.alerts import open_exporters
 from launcher.monitor.watcher import Watcher
 from launcher.node.launch_spec import build_launch_spec
@@ -84,7 +84,7 @@ def test_each_attempt_writes_separate_offline_wandb_run(
     monkeypatch.chdir(tmp_path)
     if uses_command:
         subprocess.run([Path(sys.executable).parent / "wandb", "offline"], check=True)
-    settings = Settings.from_task_env(base)
+    settings = read_task_settings(base)
     manifest = run.manifest()
     context = TaskContext(settings, run, manifest, 1, ("worker-1",), "50_1", Slurm())
     env = build_launch_spec(context, 1, base, "http://l:1", "h:1").env

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.preflight.torchtitan_check import run_model_check
 from tests.support.data_files import write_tokens
 from tests.support.recipes import LLAMA, RECIPES, recipe_flags

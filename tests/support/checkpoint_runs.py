@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from launcher.run.directory import Manifest, Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.manifest import Manifest
 from tests.support.data_files import write_checkpoint
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.run.directory import Manifest, Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.manifest import Manifest
 
 MANIFEST = Manifest(
     run="tft-50", array_job_id=50, group_size=2, ranks_per_group=1, config="c.toml",

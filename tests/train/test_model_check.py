@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.preflight import torchtitan_check
 from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
 from tests.support.paths import REPOSITORY

@@ -22,7 +22,8 @@ from launcher.extras.estimates.step_time import (
 from launcher.monitor.formatting import format_count, format_duration
 from launcher.node import transport_choice
 from launcher.preflight.checks import PreflightResult
-from launcher.run.directory import Manifest, Outputs
+from launcher.run.directory import Outputs
+from launcher.run.manifest import Manifest
 from launcher.run.training_plan import SEMI_SYNC
 
 #: How many of the latest runs are searched for one that trained the same model.

@@ -55,7 +55,7 @@ from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launc
 from launcher.replica_group.attempt import MAILBOX_POLL_INTERVAL_SECONDS, Attempt
 from launcher.replica_group.leave_requests import LEAVE_TIMEOUT_SECONDS
 from launcher.replica_group.restart_policy import FailureRecord, all_ranks_finished
-from launcher.run.directory import Manifest
+from launcher.run.manifest import Manifest
 from launcher.run.run_kind import RunKind
 
 #: Run time that counts as one step for a script that reports no steps. Such a script has made progress if it ran longer

@@ -31,7 +31,7 @@ from launcher.common.locks import acquire_lock
 from launcher.common.parent import COMMAND_SIGNALS, proc_stat
 from launcher.common.protocol.exit_causes import CANCELLED_REASON, TIME_IS_UP, Cause, Next
 from launcher.common.system import background_thread, wait_until
-from launcher.config.settings import Settings
+from launcher.config.setting_layers import read_task_settings
 from launcher.extras.own_command.attempts import SAVE_REQUEST_TIMEOUT_SECONDS, PlainCommandAttempt
 from launcher.extras.own_command.parsing import shell_words
 from launcher.extras.own_command.parsing.command_parser import read_command_script
@@ -146,7 +146,7 @@ def _claim_run_context(words: Sequence[str], env: Mapping[str, str], stack: cont
     job = job_id(env)
     nodes = job_node_names(env, slurm) if job else (os.uname().nodename,)
     launcher_env = {name: value for name, value in env.items() if name.startswith("TFT_")}
-    settings = Settings.from_task_env({"TFT_NODE_ADDRESS": nodes[0], **launcher_env}).model_copy(
+    settings = read_task_settings({"TFT_NODE_ADDRESS": nodes[0], **launcher_env}).model_copy(
         update={
             "command": True,
             "python": "python3",

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from launcher.common.errors import LAUNCHER
 from launcher.common.events.event_types import CopiedEvent, CopyingEvent
-from launcher.run.directory import Manifest
+from launcher.run.manifest import Manifest
 
 #: Age at which a checkpoint that is not uploaded becomes overdue: normally, and if the latest upload failed.
 OVERDUE_SECONDS = 1800.0

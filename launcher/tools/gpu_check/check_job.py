@@ -17,7 +17,9 @@ from launcher.common import project_paths
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import exists_in_listing
 from launcher.common.system import Echo, signals_ignored, stop_on_signals, wait_until
-from launcher.config.settings import Settings, without_job_variables
+from launcher.config.sbatch_inputs import to_sbatch_flags, to_task_env
+from launcher.config.setting_layers import without_job_variables
+from launcher.config.settings import Settings
 from launcher.jobs import cluster, local, submit
 from launcher.node import image
 from launcher.preflight.unused_settings import slurm_option_warnings
@@ -76,7 +78,7 @@ def run_gpu_check(request: CheckRequest, settings: Settings, where: str, wait: f
 def job_flags(request: CheckRequest, settings: Settings) -> list[str]:
     """Return the sbatch flags of a replica group, but for one node and with the time limit of the checks."""
     startup = image.LOAD_TIMEOUT_SECONDS if image.uses_pyxis(settings.container) else JOB_STARTUP_SECONDS
-    flags = [flag for flag in settings.to_sbatch_flags() if not flag.startswith(RUN_ONLY_FLAGS)]
+    flags = [flag for flag in to_sbatch_flags(settings) if not flag.startswith(RUN_ONLY_FLAGS)]
     return [*flags, "--nodes=1", "--no-requeue", f"--time={math.ceil((request.seconds + startup) / 60)}"]
 
 
@@ -85,7 +87,7 @@ def _run_as_job(request: CheckRequest, settings: Settings, env: Mapping[str, str
     if module := project_paths.shadowing_module():
         raise UsageError(f"the job would import {module} instead of the launcher: run the check in another directory")
     env = without_job_variables(env)
-    slurm = Slurm(env={**env, **settings.task_env(env)})
+    slurm = Slurm(env={**env, **to_task_env(settings, env)})
     try:
         cluster.check_cluster(settings, env, slurm)
     except QueryError as error:

@@ -13,7 +13,7 @@ import psutil
 
 from launcher.common.events import read_events
 from launcher.common.events.event_types import Event, HealEvent, StartEvent
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.data.assets.debug import build_debug_corpus
 from launcher.jobs.cancel import cancel
 from launcher.jobs.local import start_local_run

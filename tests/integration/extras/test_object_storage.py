@@ -18,7 +18,7 @@ from werkzeug.serving import make_server
 
 from launcher.checkpoints.on_disk import checkpoint_problem
 from launcher.common.errors import UsageError
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.extras.object_storage import access, download, remote_folder, transfer
 from launcher.extras.object_storage import uploader as copier
 from launcher.extras.object_storage.access import StorageError, format_storage_error

@@ -19,7 +19,7 @@ from launcher.common.events.event_types import CancelEvent, LaunchEvent
 from launcher.common.events.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.system import process_identity
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.jobs import local, runs, scale
 from launcher.jobs.cancel import cancel
 from launcher.jobs.local import resolve_local_settings

@@ -19,7 +19,7 @@ import pytest
 import wandb
 
 from launcher.common.errors import KitError
-from launcher.config.settings import Settings
+from launcher.config.setting_layers import read_task_settings
 from launcher.extras.hooks.wandb_init import WandbInit
 from launcher.extras.report import dashboard
 from launcher.monitor.diagnosis.findings import critical
@@ -239,7 +239,7 @@ def test_wandb_stop_button_cancels_run(server: WandbServer, run: RunDir) -> None
 def test_wandb_init_hook_in_torchft_script_cancels_run_on_wandb_stop_request(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    context = TaskContext(read_task_settings({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
     monkeypatch.setattr(wandb, "init", wandb.init)  # This restores the original afterwards.
     monkeypatch.setenv("WANDB_FINISH_TIMEOUT", "60")
     WandbInit(build_launch_spec(context, 1, {}, "", "h:1").env).on_import(wandb)
@@ -314,7 +314,7 @@ def test_wandb_dashboard_finds_run_with_custom_group_and_tags(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     chosen = {"WANDB_RUN_GROUP": "ablation", "WANDB_TAGS": "small"}
-    context = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    context = TaskContext(read_task_settings({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
     for name, value in build_launch_spec(context, 1, chosen, "", "h:1").env.items():
         if name.startswith("WANDB_"):
             monkeypatch.setenv(name, value)

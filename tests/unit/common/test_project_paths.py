@@ -11,7 +11,9 @@ import pytest
 from launcher.common import project_paths
 from launcher.common.errors import UsageError
 from launcher.common.project_paths import TORCHTITAN_JOB
-from launcher.config.settings import Settings, resolve_settings
+from launcher.config.sbatch_inputs import to_task_env
+from launcher.config.setting_layers import resolve_settings
+from launcher.config.settings import Settings
 from tests.support.clone import project
 from tests.support.paths import REPOSITORY
 
@@ -53,7 +55,7 @@ def test_default_config_file_does_not_count_as_explicitly_set() -> None:
 def test_tasks_use_submitters_python_unless_environment_or_container_is_set_or_dot_env_venv_exists() -> None:
     settings = resolve_settings({}, {})
     assert explain(settings, "environment") == (sys.prefix, "this command")
-    assert settings.task_env({})["TFT_ENV"] == sys.prefix
+    assert to_task_env(settings, {})["TFT_ENV"] == sys.prefix
     assert resolve_settings({"environment": "other"}, {}).environment == Path("other")
     assert resolve_settings({"container": "x.sif"}, {}).environment == Path(".env")
 
@@ -65,10 +67,10 @@ def test_tasks_use_submitters_python_unless_environment_or_container_is_set_or_d
 
 
 def test_tft_kit_variable_is_package_directory_unless_working_directory_has_its_own_common_script() -> None:
-    assert resolve_settings({}, {}).task_env({})["TFT_KIT"] == str(project_paths.PACKAGED_DIR)
+    assert to_task_env(resolve_settings({}, {}), {})["TFT_KIT"] == str(project_paths.PACKAGED_DIR)
     write(project_paths.COMMON_SCRIPT)
-    assert "TFT_KIT" not in resolve_settings({}, {}).task_env({})
-    assert resolve_settings({}, {}).task_env({"TFT_KIT": "of another job"})["TFT_KIT"] == ""
+    assert "TFT_KIT" not in to_task_env(resolve_settings({}, {}), {})
+    assert to_task_env(resolve_settings({}, {}), {"TFT_KIT": "of another job"})["TFT_KIT"] == ""
 
 
 def test_init_command_copies_missing_packaged_files_and_keeps_existing_ones() -> None:

@@ -10,7 +10,7 @@ import pytest
 from launcher.common import text_files
 from launcher.common.errors import UsageError
 from launcher.config import titan_config
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 
 TEXT = "# größer\n[training]\nsteps = 7\n"
 

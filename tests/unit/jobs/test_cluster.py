@@ -9,7 +9,7 @@ import os
 import pytest
 
 from launcher.common.errors import QueryError, UsageError
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.jobs import cluster
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.pending_tasks import find_blocker, is_aggregate_limit

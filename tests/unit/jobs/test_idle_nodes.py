@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.jobs import idle_nodes
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun

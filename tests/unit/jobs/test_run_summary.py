@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.jobs.run_summary import render_summary
 from launcher.preflight import checks
 from launcher.preflight.torchtitan_check import ModelCheckResult

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.jobs.sbatch_script import (
     per_node_settings,
     read_sbatch_script,

@@ -17,7 +17,8 @@ import pytest
 from launcher.common.errors import LAUNCHER, KitError, QueryError, UsageError
 from launcher.common.network import free_port
 from launcher.common.project_paths import SLURM_LOGS, TORCHTITAN_JOB
-from launcher.config.settings import Settings, resolve_settings
+from launcher.config.setting_layers import resolve_settings
+from launcher.config.settings import Settings
 from launcher.extras.own_command import command_check
 from launcher.jobs import submit as jobs
 from launcher.jobs.submit import (

@@ -20,7 +20,8 @@ from launcher.common.system import wait_until
 from launcher.lighthouse import LighthouseDir, guardian_process, supervisor
 from launcher.lighthouse.guardian_process import GuardianProcess
 from launcher.lighthouse.supervisor import Supervisor
-from launcher.run.directory import Manifest, Outputs
+from launcher.run.directory import Outputs
+from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.recorded_logs import unpack_recording

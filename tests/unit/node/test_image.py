@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.config.sbatch_inputs import to_task_env
 from launcher.config.settings import Settings
 from launcher.extras.own_command.processes import argv_and_env
 from launcher.node import image
@@ -122,4 +123,4 @@ def test_pyxis_check_rejects_missing_image_comma_in_clone_path_and_missing_clone
 
 def test_profile_variables_are_added_to_pyxis_container_env_to_override_image() -> None:
     settings = Settings(container=PYTORCH_IMAGE, variables={"NCCL_DEBUG": "INFO"})
-    assert settings.task_env({"PYXIS_CONTAINER_ENV": "MINE"})["PYXIS_CONTAINER_ENV"] == "NCCL_DEBUG,MINE"
+    assert to_task_env(settings, {"PYXIS_CONTAINER_ENV": "MINE"})["PYXIS_CONTAINER_ENV"] == "NCCL_DEBUG,MINE"

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.preflight.batch_size import SHIPPED_BATCH_SIZES, DerivedBatchSize, derive_batch_size
 from launcher.preflight.checks import check_training
 from tests.support.paths import REPOSITORY

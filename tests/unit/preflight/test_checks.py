@@ -17,7 +17,7 @@ import pytest
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.text_files import reject_empty_config
 from launcher.config import titan_config
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.data.tokens import INCOMPLETE_MARKER
 from launcher.preflight import checks, data_rules
 from launcher.preflight.checks import PreflightResult, check_training

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from launcher.config.settings import OPTIONS, resolve_settings
+from launcher.config.setting_layers import resolve_settings
+from launcher.config.settings import OPTIONS
 from launcher.preflight import unused_settings
-from launcher.run.directory import Manifest
+from launcher.run.manifest import Manifest
 from launcher.run.run_kind import RunKind
 
 BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind

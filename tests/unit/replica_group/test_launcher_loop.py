@@ -29,7 +29,7 @@ from launcher.common.events.event_types import (
     WeightsEvent,
 )
 from launcher.common.protocol.exit_causes import TIME_IS_UP, Cause, ExitInfo, Next
-from launcher.config.settings import Settings
+from launcher.config.setting_layers import read_task_settings
 from launcher.extras.hooks.saved_files import SaveRecord
 from launcher.extras.own_command import attempts
 from launcher.extras.own_command.processes import stall_detector
@@ -44,7 +44,8 @@ from launcher.node.task_context import TaskContext
 from launcher.replica_group import attempt, launcher_loop, restart_policy
 from launcher.replica_group.launcher_loop import REQUEUE_EXIT_CODE, GroupLauncher
 from launcher.run import mailbox
-from launcher.run.directory import Manifest, RunDir
+from launcher.run.directory import RunDir
+from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
@@ -129,7 +130,7 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 
         env = {"TFT_DEVICE": "cpu", **settings}
         context = TaskContext(
-            settings=Settings.from_task_env(env),
+            settings=read_task_settings(env),
             run=run,
             manifest=manifest,
             replica=1,

@@ -21,7 +21,7 @@ from launcher.node.launch_spec import LaunchSpec
 from launcher.replica_group import all_ranks, remote_ranks
 from launcher.replica_group.all_ranks import poll_failures
 from launcher.replica_group.remote_ranks import RemoteRanks
-from launcher.tools.doctor import extract_error
+from launcher.tools.probe_job import extract_error
 
 CALL = CollectiveCall(group="0", number=7, name="all_reduce")
 #: Shell commands that report the end of the first attempt, and then wait for the next request.

@@ -14,7 +14,8 @@ from launcher.cli import main as cli
 from launcher.common.errors import KitError
 from launcher.common.protocol.deadline import PROGRESS_TIMEOUT_SECONDS
 from launcher.common.protocol.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
-from launcher.config.settings import Settings, resolve_settings
+from launcher.config.setting_layers import resolve_settings
+from launcher.config.settings import Settings
 from launcher.guardian import replacements
 from launcher.monitor.state import stalls
 from launcher.tools.faults import ALIASES, FAULTS

@@ -19,7 +19,8 @@ from typer import Context
 import launcher
 from launcher import model
 from launcher.cli import main as cli
-from launcher.config.settings import OTHER_VARIABLES, VARIABLES
+from launcher.config.setting_layers import OTHER_VARIABLES
+from launcher.config.settings import VARIABLES
 from tests.support.paths import REPOSITORY
 
 RELEASED = [json.loads(path.read_text()) for path in sorted((REPOSITORY / "tests" / "formats").glob("api-*.json"))]

@@ -4,6 +4,7 @@ import pytest
 
 from launcher.slurm.commands import Slurm
 from launcher.tools import doctor
+from launcher.tools.check_result import UNKNOWN, WARNING, CheckResult
 from tests.support.fake_commands import FakeRun
 
 #: Slurm's defaults, in the format of `scontrol show config`.
@@ -17,7 +18,7 @@ DEFAULTS = {
 }
 
 
-def findings(fake_run: FakeRun, output: str) -> list[doctor.CheckResult]:
+def findings(fake_run: FakeRun, output: str) -> list[CheckResult]:
     fake_run.on("scontrol", "show", "config", out=output)
     return list(doctor.run_check("site settings", lambda: doctor.check_site_settings(Slurm(fake_run))))
 
@@ -45,9 +46,9 @@ def test_doctor_warns_once_for_each_problematic_slurm_setting(
     results = findings(fake_run, "".join(f"{key:<23} = {value}\n" for key, value in (DEFAULTS | changes).items()))
 
     assert [finding.check for finding in results] == reported
-    assert all(finding.status == doctor.WARNING and finding.message and finding.advice for finding in results)
+    assert all(finding.status == WARNING and finding.message and finding.advice for finding in results)
     assert len(fake_run.calls) == 1
 
 
 def test_doctor_reports_unreadable_slurm_configuration_as_unknown(fake_run: FakeRun) -> None:
-    assert [finding.status for finding in findings(fake_run, "")] == [doctor.UNKNOWN]
+    assert [finding.status for finding in findings(fake_run, "")] == [UNKNOWN]

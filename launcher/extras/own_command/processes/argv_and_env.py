@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from launcher.common.network import gloo_interfaces
-from launcher.config.settings import SAVED_SHELL_VARIABLE, Settings
+from launcher.config.sbatch_inputs import SAVED_SHELL_VARIABLE
+from launcher.config.settings import Settings
 from launcher.extras.hooks.hook_config import HOOKS_VARIABLE, HookConfig
 from launcher.extras.own_command.parsing.command_parser import (
     APPTAINER_PROGRAMS,

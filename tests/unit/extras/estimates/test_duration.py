@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from launcher.common.events import Event, append_events
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.extras.estimates.duration import describe_duration, describe_transport
 from launcher.node import transport_choice
 from launcher.preflight.checks import PreflightResult

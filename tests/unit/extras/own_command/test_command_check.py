@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.config.settings import Settings, merge_layers
+from launcher.config.sbatch_inputs import to_sbatch_flags
+from launcher.config.setting_layers import merge_layers
+from launcher.config.settings import Settings
 from launcher.extras.own_command import command_check
 from launcher.extras.own_command.parsing.command_parser import settings_from_command
 from launcher.slurm.job_script import conflicting_flags
@@ -24,17 +26,17 @@ def test_nnodes_range_becomes_slurm_node_range_for_one_replica_group_and_its_max
         words = ["torchrun", "--nnodes", nnodes, "--nproc-per-node", "8", "train.py"]
         return merge_layers(("command line", {**settings_from_command(words, {}), **extra}))
 
-    flags = settings_for("6:8").to_sbatch_flags()
+    flags = to_sbatch_flags(settings_for("6:8"))
     assert {"--nodes=6-8", "--no-kill"} < {*flags}
     assert "--ntasks-per-node" in conflicting_flags(flags, {}), (
         "with a task count, Slurm allocates only six of eight free nodes"
     )
     for nnodes in ("8", "8:8"):
-        assert "--nodes=8" in settings_for(nnodes).to_sbatch_flags()
-        assert "--ntasks-per-node" not in conflicting_flags(settings_for(nnodes).to_sbatch_flags(), {})
-        assert "--no-kill" not in settings_for(nnodes).to_sbatch_flags()
-        assert {"--nodes=8-9", "--no-kill"} < {*settings_for(nnodes, spare_nodes="1").to_sbatch_flags()}
-    assert "--nodes=8" in settings_for("6:8", replicas="2").to_sbatch_flags(), (
+        assert "--nodes=8" in to_sbatch_flags(settings_for(nnodes))
+        assert "--ntasks-per-node" not in conflicting_flags(to_sbatch_flags(settings_for(nnodes)), {})
+        assert "--no-kill" not in to_sbatch_flags(settings_for(nnodes))
+        assert {"--nodes=8-9", "--no-kill"} < {*to_sbatch_flags(settings_for(nnodes, spare_nodes="1"))}
+    assert "--nodes=8" in to_sbatch_flags(settings_for("6:8", replicas="2")), (
         "replica groups must have the same number of ranks"
     )
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.protocol.exit_causes import Cause
-from launcher.config.settings import resolve_settings
+from launcher.config.setting_layers import resolve_settings
 from launcher.jobs import cluster
 from launcher.monitor.diagnosis.bad_nodes import (
     DAY_SECONDS,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.config.settings import merge_layers
+from launcher.config.setting_layers import merge_layers
 from launcher.extras.own_command.parsing import torchtitan_command
 from launcher.extras.own_command.parsing.command_parser import settings_from_command
 from launcher.train.runtime.torchft_records import StepOffset

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.config.settings import merge_layers
+from launcher.config.sbatch_inputs import to_sbatch_flags, to_task_env
+from launcher.config.setting_layers import merge_layers
 from launcher.extras.own_command.parsing.command_parser import (
     container_python_argv,
     gpu_usage_hints,
@@ -182,9 +183,9 @@ def test_guess_interpreter_prefers_shebang_then_python_next_to_program_then_path
 
 def test_user_command_job_requests_one_gpu_per_rank_or_all_node_gpus_if_rank_count_is_unknown() -> None:
     def flags(line: str, **options: str) -> list[str]:
-        return merge_layers(
-            ("command line", {**settings_from_command(shlex.split(line), {}), **options})
-        ).to_sbatch_flags()
+        return to_sbatch_flags(
+            merge_layers(("command line", {**settings_from_command(shlex.split(line), {}), **options}))
+        )
 
     assert {"--gpus-per-node=2", "--cpus-per-task=16", "--mem=128G"} < {*flags("torchrun --nproc-per-node 2 train.py")}
     assert "--gpus-per-node=8" in flags("torchrun --nproc-per-node 8 train.py")
@@ -214,9 +215,9 @@ def test_user_command_does_not_inherit_torchtitan_flags_from_profile() -> None:
 def test_user_launcher_py_sets_pythonsafepath_for_slurm_tasks_but_not_for_user_command() -> None:
     """The tasks must import the launcher package, and the command must import the user's module."""
     settings = merge_layers(("command line", {"python": sys.executable, "script": "train.py"}))
-    assert "PYTHONSAFEPATH" not in settings.task_env({})
+    assert "PYTHONSAFEPATH" not in to_task_env(settings, {})
     Path("launcher.py").touch()
-    task_env = settings.task_env({})
+    task_env = to_task_env(settings, {})
     assert task_env["PYTHONSAFEPATH"] == "1"
     assert json.loads(task_env["TFT_SHELL"])["PYTHONSAFEPATH"] is None
 

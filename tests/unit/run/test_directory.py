@@ -8,7 +8,8 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.common.project_paths import default_outputs
-from launcher.run.directory import Manifest, Outputs
+from launcher.run.directory import Outputs
+from launcher.run.manifest import Manifest
 from tests.support.paths import REPOSITORY
 
 MANIFEST = Manifest(run="tft-7", array_job_id=7, group_size=4, ranks_per_group=8, config="c.toml")

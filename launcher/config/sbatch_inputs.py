@@ -1,0 +1,89 @@
+"""Convert a run's settings to the flags of sbatch and the environment variables of the tasks."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+
+from launcher.common import project_paths
+from launcher.common.import_paths import SAFE_PATH_VARIABLE
+from launcher.config.settings import SBATCH_FLAGS, VARIABLES, Settings, to_env_value
+
+#: Contains, as JSON, the original values of the shell variables that are restored for a user's command. A null value
+#: means that the variable was not set.
+SAVED_SHELL_VARIABLE = "TFT_SHELL"
+
+
+def to_task_env(settings: Settings, env: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables to add to ``env`` in order to pass ``settings`` to the Slurm tasks.
+
+    They include the explicit settings, an empty value for each setting that was reset, and internal variables.
+
+    ``env`` is the submitter's environment. Its variables take precedence over those in the `variables` setting.
+    """
+    variables = {name: text for name, text in settings.variables.items() if name not in env}
+    for name in settings.model_fields_set:
+        if VARIABLES.get(name, "").startswith(("TFT_", "TORCHFT_")):
+            variables[VARIABLES[name]] = to_env_value(getattr(settings, name))
+    # Clear the variable of each setting that was reset, so that the inherited value does not apply again.
+    variables |= {VARIABLES[name]: "" for name in settings.reset_names if name in VARIABLES}
+
+    if settings.container and settings.variables:  # With pyxis, the image's variables win unless they are listed here.
+        names = [*settings.variables, *filter(None, [env.get("PYXIS_CONTAINER_ENV")])]
+        variables["PYXIS_CONTAINER_ENV"] = ",".join(names)
+    if settings.kind.is_user_code:
+        variables.pop("TFT_EXTRA_ARGS", None)  # The flags are already part of the command.
+    if settings.kind.has_own_environment:
+        # Save the variables that change when the launcher activates its environment or starts a process.
+        saved_names = ("USER", "VIRTUAL_ENV", "VIRTUAL_ENV_PROMPT", SAFE_PATH_VARIABLE)
+        variables[SAVED_SHELL_VARIABLE] = json.dumps({name: env.get(name) for name in saved_names})
+        if project_paths.shadowing_module():  # The tasks must not import it in place of the launcher.
+            variables[SAFE_PATH_VARIABLE] = "1"
+    if (scripts_root := project_paths.scripts_root()) or "TFT_KIT" in env:
+        variables["TFT_KIT"] = scripts_root
+    if settings.command and not settings.ranks_per_node:  # The command determines its own rank count.
+        return variables
+    return variables | {"TFT_RANKS_PER_NODE": str(settings.local_world_size)}
+
+
+def to_sbatch_flags(settings: Settings) -> list[str]:
+    """Return the sbatch flags for ``settings``, which override the job script's directives.
+
+    The flags cover the array, nodes, GPUs and Slurm options. If only some of a node's GPUs are requested, the node
+    is shared, with a fixed number of CPUs and amount of memory per GPU. If the user's ``#SBATCH`` lines request
+    GPUs, they take precedence unless `gpus_per_node` was set explicitly.
+    """
+    flags = [
+        f"--array=0-{settings.num_array_tasks - 1}" if settings.num_array_tasks > 1 else "--array=0",
+        "--export=ALL",
+    ]
+    # Slurm allocates as many nodes as are free. Spare nodes stay idle.
+    max_nodes = settings.nodes_per_replica + settings.spare_nodes
+    if settings.min_nodes < max_nodes:
+        flags.append(f"--nodes={settings.min_nodes}-{max_nodes}")
+        # With --no-kill, only the job script can stop a job that lost its first node. The scripts in this directory
+        # may be from an older version that does not do that.
+        if "tft_outlive_first_node" in project_paths.find_file(project_paths.COMMON_SCRIPT).read_text():
+            flags.append("--no-kill")
+    elif settings.nodes_per_replica > 1 or settings.lines:
+        flags.append(f"--nodes={settings.nodes_per_replica}")
+    if 0 < settings.requested_gpus < settings.gpus_per_node:
+        # Share the node. `--oversubscribe` is equivalent, but since Slurm 23.02, sbatch rejects it if the job
+        # script has `--exclusive`. The CPUs and memory per GPU are chosen so that an H100 node fits eight shares.
+        flags += [
+            "--exclusive=oversubscribe",
+            f"--cpus-per-task={settings.requested_gpus * 8}",
+            f"--mem={settings.requested_gpus * 64}G",
+        ]
+    gpus = (
+        f"{settings.gpu_type and f'{settings.gpu_type}:'}{settings.requested_gpus}" if settings.requested_gpus else ""
+    )
+    if "gpu" in " ".join(settings.lines) and "gpus_per_node" not in settings.model_fields_set:
+        gpus = "".join(re.findall(r"--gpus-per-node[= ](\S+)", " ".join(settings.lines))[-1:])
+    flags.append(f"--gpus-per-node={gpus}")  # Always override the job script's GPU count.
+
+    for name, flag in SBATCH_FLAGS.items():
+        if value := getattr(settings, name):
+            flags.append(f"{flag}={value}")
+    return [*flags, *settings.sbatch_flags]

@@ -1,0 +1,306 @@
+"""Submit the job with which `launcher doctor` tests nodes, and evaluate what ``launcher/tools/probe.py`` prints."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import shlex
+import time
+from collections import ChainMap, defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from launcher.checkpoints import on_disk
+from launcher.common import project_paths
+from launcher.common.errors import KitError, QueryError
+from launcher.common.files import exists_in_listing
+from launcher.common.network import advertised_host
+from launcher.common.system import signals_ignored, wait_until
+from launcher.config.sbatch_inputs import to_sbatch_flags
+from launcher.config.settings import Settings
+from launcher.extras.estimates.duration import BACKEND_LABELS, describe_duration
+from launcher.extras.own_command.parsing.command_parser import container_python_argv
+from launcher.jobs import cluster
+from launcher.jobs.submit import check_settings
+from launcher.lighthouse.client import format_url, status_problem
+from launcher.lighthouse.discovery import discover_lighthouse
+from launcher.lighthouse.lighthouse_defaults import PORT_SEARCH_RANGE
+from launcher.lighthouse.relay import listen_address, open_listener
+from launcher.monitor.formatting import format_duration, pluralize
+from launcher.node import image
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import Job
+from launcher.tools import probe
+from launcher.tools.check_result import FAILED, OK, UNKNOWN, WAIT, WARNING, CheckResult
+
+#: How long after the job exits its output file may take to appear on this machine.
+OUTPUT_TIMEOUT_SECONDS = 30.0
+#: A heal that takes longer gets a warning.
+MAX_HEAL_SECONDS = 30.0
+
+
+def probe_nodes(settings: Settings, slurm: Slurm, count: int, wait: float) -> Iterator[CheckResult]:
+    """Run a Slurm job that tests ``count`` nodes and their network, and yield the results, or raise if it cannot run.
+
+    A "wait" result is yielded before the job is submitted. A placeholder socket may stand in for the lighthouse.
+    """
+    announcement = f"testing {pluralize(count, 'node')} with a small job, which waits up to {wait:g} s in the queue"
+    yield CheckResult(WAIT, "a node", announcement)
+    with lighthouse_or_placeholder(settings) as url:
+        text = run_probe_job(settings, slurm, count, wait, url)
+
+    nodes = defaultdict[str, dict[str, Any]](dict)
+    for line in text.splitlines():
+        if line.startswith(probe.FACTS_PREFIX):
+            facts = json.loads(line.removeprefix(probe.FACTS_PREFIX))
+            nodes[facts["node"]].update(facts)
+    error = extract_error(text)
+    for name, facts in nodes.items():
+        problems = [CheckResult(FAILED, name, *problem) for problem in node_problems(settings, facts, error)]
+        if not problems:  # No problems implies that torch started.
+            device = "runs on CPU" if settings.device == "cpu" else f"sees {facts['gpus']} GPUs"
+            yield CheckResult(OK, name, f"torch {facts['torch']} {device}" + (url and f"; {url} can be reached"))
+        yield from problems
+
+    if sum("address" in facts for facts in nodes.values()) < count:
+        where = " on the other node" if nodes else ""
+        if not image.uses_pyxis(settings.container):
+            raise KitError(f"the environment does not start{where}: {error}")
+        advice = f"run `{image.setup_command(settings)}`" if "`make setup`" in error else "correct `container`"
+        yield CheckResult(FAILED, f"the image {settings.container}", error.rpartition("error: ")[2], advice)
+    elif count > 1 or (settings.kind.has_own_environment and settings.local_world_size > 1):
+        if all("torch" in facts for facts in nodes.values()):
+            yield from check_network(settings, ChainMap(*nodes.values()), error)
+        else:
+            yield CheckResult(UNKNOWN, "network", "not checked, because torch did not start on every node")
+
+
+@contextmanager
+def lighthouse_or_placeholder(settings: Settings) -> Iterator[str]:
+    """Yield a lighthouse URL that the test job can connect to, opening a temporary listener if there is none.
+
+    A configured URL takes precedence and is not checked. Otherwise, the URL of a running lighthouse is used. The URL is
+    "" for a run without torchft. Raises KitError if no port is free for the temporary listener.
+    """
+    if not settings.uses_torchft:
+        yield ""
+        return
+
+    url = settings.lighthouse
+    with suppress(KitError):
+        published, _ = discover_lighthouse(Outputs(settings.outputs), "", lambda line: None)
+        url = url or ("" if status_problem(published) else published)
+    if url:
+        yield url
+        return
+
+    host = settings.lighthouse_host or advertised_host()
+    first = settings.lighthouse_port
+    for port in range(first, first + PORT_SEARCH_RANGE):  # The same search as in `submit`.
+        with suppress(OSError):
+            server = open_listener(listen_address(host), port)
+            break
+    else:
+        raise KitError(f"could not open a port at or above {first}: set `lighthouse_port`")
+    with server:
+        yield format_url(host, port)
+
+
+def run_probe_job(settings: Settings, slurm: Slurm, count: int, wait: float, url: str) -> str:
+    """Submit the job that tests ``count`` nodes, wait for it to end, and return its output.
+
+    The nodes try to connect to the lighthouse at ``url``, unless it is empty. The job may wait up to ``wait`` seconds
+    in the queue. Afterwards, the job is cancelled and its output file is deleted, even after an error. Raises KitError
+    if the job does not run or its output file does not appear.
+    """
+    name = f"tft-doctor-{secrets.token_hex(4)}"
+    output = Outputs(settings.outputs).torchft / f".{name}.out"
+    output.parent.mkdir(parents=True, exist_ok=True)
+
+    # Drop the flags that apply only to the run itself. --signal would terminate this job immediately.
+    unwanted = ("--array", "--signal", "--dependency", "--job-name", "--nodes")
+    flags = [flag for flag in to_sbatch_flags(settings) if not flag.startswith(unwanted)]
+    flags += [f"--nodes={count}", f"--job-name={name}", f"--output={output}"]
+
+    try:
+        argv = [settings.script, *(settings.flags if settings.command else ())] if settings.script else []
+        job_id = slurm.submit(flags, str(project_paths.find_file("slurm/doctor.sbatch")), [url, *argv])
+        cluster.wait_and_check_pending_reasons(slurm, job_id, lambda line: None)
+        job = wait_for_job(slurm, job_id, wait)
+        if not wait_until(lambda: exists_in_listing(output), OUTPUT_TIMEOUT_SECONDS, interval=0.5):
+            job = next(iter(slurm.jobs(job.job_id)), job)  # The job may still have been completing.
+            if job.state in ("BOOT_FAIL", "NODE_FAIL"):
+                lost = f"{job.node or 'its node'} was lost or did not start ({job.state})"
+                raise KitError(f"{lost}: run `sinfo -R` for the reason")
+            raise KitError(
+                f"the output from {job.node or job.reason} did not appear in {output.parent} on this machine: put the "
+                "repository and `outputs` on a file system that all nodes share"
+            )
+        return output.read_text(encoding="utf-8", errors="replace")
+    finally:
+        with signals_ignored():
+            slurm.cancel_by_name(name)
+            output.unlink(missing_ok=True)
+
+
+def wait_for_job(slurm: Slurm, job_id: int, wait: float) -> Job:
+    """Wait until a job has ended or is COMPLETING, and return it.
+
+    Raises QueryError if the job is still pending after ``wait`` seconds, or if Slurm no longer lists it.
+
+    A running job is awaited without a timeout, because the job script limits its running time.
+    """
+    deadline = time.monotonic() + wait
+    while jobs := slurm.jobs(job_id):
+        job = jobs[0]
+        if not job.is_active or job.state == "COMPLETING":
+            return job
+        if job.state == "PENDING" and time.monotonic() > deadline:
+            why = f"the job did not start within {wait:g} s ({job.reason})"
+            raise QueryError(f"{why}: try again later, or with a longer --wait")
+        time.sleep(1.0)
+    raise QueryError(f"Slurm no longer lists job {job_id}")
+
+
+def node_problems(settings: Settings, facts: Mapping[str, Any], error: str) -> Iterator[tuple[str, str]]:
+    """Yield ``(problem, advice)`` for each problem that the test job found on one node.
+
+    The remaining checks are skipped if the run's container did not start, torchft has no IPv6, or a network interface
+    is missing.
+
+    ``facts`` is what the test job reported about the node, and ``error`` is the error from the job's output. At most
+    one of the torch, GPU count, compiler and disk space problems is reported.
+    """
+    if health_problem := facts.get("unfit"):  # No rank would start on this node.
+        yield health_problem, exclude_node_advice(facts["node"])
+    if "address" not in facts:  # The run's container did not start.
+        return
+    if facts["unreachable"]:
+        advice = (
+            "set `lighthouse_host` to an address that the nodes can reach, or run "
+            f"`{project_paths.lighthouse_job_command()}`"
+        )
+        yield f"cannot reach {facts['unreachable']}", advice
+
+    if settings.uses_torchft and not facts["has_ipv6"]:
+        advice = (
+            "boot the node without the kernel parameter `ipv6.disable=1`; `net.ipv6.conf.all.disable_ipv6=1` is "
+            "harmless"
+        )
+        yield "torchft cannot listen on this node, because its kernel has no IPv6", advice
+        return  # Training could not start.
+    if missing := ", ".join(facts["no_interface"]):
+        yield f"has no network interface {missing}", "correct `interface` or `interfaces` in the profile"
+        return  # Training could not start.
+    has_peers = settings.uses_torchft or settings.nodes_per_replica > 1
+    if has_peers and not settings.interface and facts["address"].startswith(("127.", "none")):
+        problem = f"the node's hostname resolves to {facts['address']}, which other nodes cannot reach"
+        yield problem, "set `interface` to the network that the nodes share"
+
+    if "torch" not in facts:
+        yield f"training cannot start: {error}", torch_failure_advice(settings, facts["node"], error)
+    elif settings.device == "cuda" and facts["gpus"] < settings.requested_gpus:
+        yield f"torch sees {facts['gpus']} of {settings.requested_gpus} GPUs", exclude_node_advice(facts["node"])
+    elif lacking := facts.get("cannot_compile"):
+        advice = (
+            "install gcc and the Python headers on all nodes, load them with `modules:`, or turn off `compile.enable`"
+        )
+        yield f"torch cannot compile the model: it lacks {lacking}", advice
+    elif not settings.kind.has_own_environment and facts["free_bytes"] < (
+        needed := facts["checkpoints"] * on_disk.STATE_BYTES_PER_PARAMETER * facts["parameters"]
+    ):
+        free = f"{facts['free_bytes'] / 1e9:.0f} GB are free in {settings.outputs}"
+        advice = "free up space, choose another directory (`outputs`), or lower `checkpoint.keep_latest_k`"
+        yield f"{free}, but {facts['checkpoints']} checkpoints need {needed / 1e9:.0f} GB", advice
+
+
+def exclude_node_advice(node: str) -> str:
+    """Return the advice for a node that is unhealthy or whose GPUs do not work."""
+    return f"drain the node, or exclude it: `sbatch_flags: --exclude={node}`"
+
+
+def torch_failure_advice(settings: Settings, node: str, error: str) -> str:
+    """Guess from ``error`` and the run's type of environment why torch failed on ``node``, and return advice."""
+    # These patterns match torch's errors for an outdated driver, and for a broken driver or GPU.
+    is_old = re.search(r"driver .*(too old|insufficient)", error)
+    if not is_old and re.search(r"driver|cudaGetDeviceCount|CUDA unknown error|No CUDA GPUs", error):
+        return exclude_node_advice(node)
+    if settings.kind.has_own_environment:
+        if is_old:
+            return "install a torch build that supports the node's driver in your environment, or update the driver"
+        python = shlex.join(container_python_argv([settings.script, *settings.flags]) or [settings.python])
+        return f"your environment must work on each node: try `{python} -c 'import torch'` on {node}"
+    if image.uses_pyxis(settings.container):
+        return f"run `{image.setup_command(settings)}`"
+    if project_paths.is_clone():
+        return "run `make setup TORCH_CUDA=cu126`" if is_old else "run `make setup`"
+    if is_old:
+        return "`uv pip install --torch-backend cu126 --reinstall-package torch torch==2.13.0`"
+    return "run `pip check` to find missing or incompatible packages"
+
+
+def check_network(settings: Settings, facts: Mapping[str, Any], error: str) -> Iterator[CheckResult]:
+    """Yield a result that reports the bandwidth measured by the test job, or a failure if it measured none.
+
+    The bandwidth is that of an all-reduce, and is read from ``facts``. ``error`` is the message for the failure. Unless
+    the run trains user code, the results also estimate the heal time and the training time. For the training time, the
+    settings checks are repeated, which takes several seconds.
+    """
+    speeds: Mapping[str, float] = facts.get("bytes_per_second", {})
+    if not speeds:
+        advice = "nodes must reach each other on all ports: set `interface` to the network that they share"
+        # Matches the errors of torch, gloo and NCCL when ranks cannot reach each other.
+        has_no_connection = re.search(r"(?i)Dist\w*Error|gloo|nccl|connect|socket|time(d )?out|host", error)
+        yield CheckResult(FAILED, "network", error, advice if has_no_connection else "")
+        return
+
+    bandwidths = ", and ".join(f"{speed / 1e9:.3g} GB/s over {BACKEND_LABELS[name]}" for name, speed in speeds.items())
+    parts = [f"{facts['ranks']} ranks reach each other, and each sends {bandwidths} during an all-reduce"]
+    if settings.kind.is_user_code:
+        yield CheckResult(OK, "network", parts[0])
+        return
+
+    if speeds["gloo"] > speeds.get("nccl", speeds["gloo"]):
+        parts.append("TCP is faster: to use it, add `-- --fault_tolerance.process_group=gloo`")
+    yield CheckResult(OK, "network", "; ".join(parts))
+    yield check_heal_time(settings, facts, error)
+    for line in describe_duration(settings, check_settings(settings, needs_data=False), speeds):
+        yield CheckResult(OK, "speed", line)
+
+
+def check_heal_time(settings: Settings, facts: Mapping[str, Any], error: str) -> CheckResult:
+    """Estimate the duration of a heal from the test job's heal, and return a warning if it is long.
+
+    The result is a failure with the message ``error`` if the test heal did not complete.
+    """
+    if not (speed := facts.get("heal_bytes_per_second")):
+        advice = "nodes must reach each other on all ports: set `interface` to the network that they share"
+        return CheckResult(FAILED, "heal", f"the test heal failed: {error}", advice)
+
+    ranks = settings.local_world_size * settings.nodes_per_replica
+    seconds = on_disk.STATE_BYTES_PER_PARAMETER * facts["parameters"] / ranks / speed
+    message = (
+        f"a group heals in about {format_duration(max(1.0, seconds))}, and all groups wait for it; each rank receives "
+        f"{speed / 1e9:.3g} GB/s over TCP from {facts['heal_address']}"
+    )
+    if settings.interface or settings.interfaces:
+        advice = "choose a faster network, or unset `interface` and `interfaces` so that heals use the fastest one"
+    else:
+        advice = "heals cannot use RDMA: ask the administrators for IP addresses on the fast network, such as IPoIB"
+    return CheckResult(WARNING if seconds > MAX_HEAL_SECONDS else OK, "heal", message, advice)
+
+
+def extract_error(text: str) -> str:
+    """Return the first output line that looks like an error, or else the last line, or a placeholder if there is none.
+
+    Lines that contain the probe's facts are ignored, and pyxis's generic child process failure does not count as an
+    error.
+    """
+    lines = [line for line in text.splitlines() if line.strip() and not line.startswith(probe.FACTS_PREFIX)]
+    # Skip pyxis's first error line, which only reports that a child process failed.
+    is_error = re.compile(r"(\[.*\] |(slurmstepd|srun)[^:]*: )?([\w.]*Error|error): (?!pyxis: child )\S")
+    errors = list(filter(is_error.match, lines))
+    return (errors[:1] or lines[-1:] or ["the job printed nothing"])[0]
