@@ -90,11 +90,6 @@ def token_files(path: str) -> list[TokenFileInfo]:
     return map_in_threads(_inspect_token_file, indexes)
 
 
-def count_tokens(path: str) -> int:
-    """Return the total number of tokens at a path, or raise ValueError if token files are missing or corrupt."""
-    return sum(file.length for file in token_files(path))
-
-
 def map_in_threads(read: Callable[[Item], Result], files: Iterable[Item]) -> list[Result]:
     """Apply ``read`` to each item in a thread pool and return the results in order."""
     with ThreadPoolExecutor(IO_THREADS) as pool:

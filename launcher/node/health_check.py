@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +10,7 @@ from pathlib import Path
 
 from launcher.common.events.launcher_log import log_error
 from launcher.common.hardware import infiniband, nvml
-from launcher.common.system import run
+from launcher.common.system import call_with_timeout, run
 from launcher.node import gpus
 
 #: Minimum host memory that a rank needs for Python and torch.
@@ -66,19 +65,12 @@ def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
     problem, because an unresponsive device is faulty. However, a timeout of the disk check or the site's script returns
     "". They may be blocked on a shared file system, and then moving to another node would not help.
     """
-    results = ["" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"]
-
-    def run_check() -> None:
-        """Append the check's result, or a description of its exception, to ``results``."""
-        try:
-            results.append(check())
-        except Exception as error:
-            results.append(f"checking {name} failed: {error}")
-
-    thread = threading.Thread(target=run_check, daemon=True)
-    thread.start()
-    thread.join(CHECK_TIMEOUT_SECONDS)
-    return results[-1]
+    result = call_with_timeout(check, CHECK_TIMEOUT_SECONDS)
+    if not result.done():
+        return "" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"
+    if error := result.exception():
+        return f"checking {name} failed: {error}"
+    return result.result()
 
 
 def _check_memory(free: int, ranks: int) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import time
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import IO
 
 from launcher.common.events import append_events, read_events
 from launcher.common.events.event_types import OMITTED, Event
+from launcher.common.files import read_last_bytes
 
 #: How much of the end of an event log `read_recent_events` reads.
 RECENT_EVENTS_BYTES = 4 << 20
@@ -35,7 +35,4 @@ def record_event(path: Path, event: Event, *, replica: int, attempt: int = OMITT
 
 def read_recent_events(events: Path) -> list[Event]:
     """Return the events in the last 4 MiB of an event log, from any attempt, or [] if it is unreadable."""
-    with contextlib.suppress(OSError), events.open("rb") as file:
-        file.seek(max(0, events.stat().st_size - RECENT_EVENTS_BYTES))
-        return list(read_events(file.read()))
-    return []
+    return list(read_events(read_last_bytes(events, RECENT_EVENTS_BYTES)))

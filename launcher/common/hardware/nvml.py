@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
+
+from launcher.common.system import call_with_timeout
 
 T = TypeVar("T")
 
@@ -14,7 +15,7 @@ QUERY_TIMEOUT_SECONDS = 60.0
 #: Describes a query that timed out.
 TIMEOUT_MESSAGE = "the NVIDIA driver did not respond in time"
 
-_abandoned_threads: list[threading.Thread] = []
+_abandoned_queries: list[Future[Any]] = []
 
 
 class DriverError(Exception):
@@ -27,7 +28,7 @@ class DriverTimeoutError(DriverError):
 
 def is_driver_hung() -> bool:
     """Return True if a query of this process timed out and is still blocked."""
-    return any(thread.is_alive() for thread in _abandoned_threads)
+    return any(not query.done() for query in _abandoned_queries)
 
 
 def query_driver(query: Callable[[Any], T]) -> T:
@@ -41,20 +42,15 @@ def query_driver(query: Callable[[Any], T]) -> T:
         raise DriverTimeoutError(TIMEOUT_MESSAGE)
     import pynvml  # outside the timeout, because imports read from the shared file system
 
-    result = Future[T]()
-
-    def run_query() -> None:
-        """Store the result or the error of the query."""
+    def run_query() -> T:
         try:
             pynvml.nvmlInit()
-            result.set_result(query(pynvml))
-        except Exception as error:
-            result.set_exception(DriverError(error) if isinstance(error, pynvml.NVMLError) else error)
+            return query(pynvml)
+        except pynvml.NVMLError as error:
+            raise DriverError(error) from None
 
-    thread = threading.Thread(target=run_query, name="nvml", daemon=True)
-    thread.start()
-    thread.join(QUERY_TIMEOUT_SECONDS)
+    result = call_with_timeout(run_query, QUERY_TIMEOUT_SECONDS, thread_name="nvml")
     if not result.done():
-        _abandoned_threads.append(thread)
+        _abandoned_queries.append(result)
         raise DriverTimeoutError(TIMEOUT_MESSAGE)
     return result.result()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from rich.text import Text
 
+from launcher.common.output import format_ranges
 from launcher.monitor.diagnosis.pending_tasks import expected_start, is_waiting_for_nodes
 from launcher.monitor.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
 from launcher.monitor.state.group_state import GroupState, GroupStatus
@@ -121,9 +121,7 @@ def _format_cells(snapshot: Snapshot, row: _Row) -> list[str]:
 
 def _format_numbers(numbers: Sequence[int]) -> str:
     """Format sorted numbers as ranges, such as ``0-4,6``, with an ellipsis if there are too many."""
-    runs = [[number for _, number in run] for _, run in itertools.groupby(enumerate(numbers), lambda x: x[1] - x[0])]
-    ranges = " ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
-    return shorten(ranges, MAX_NUMBERS_WIDTH).replace(" ", ",")
+    return shorten(format_ranges(numbers, separator=" "), MAX_NUMBERS_WIDTH).replace(" ", ",")
 
 
 def _shorten_name(name: str, width: int) -> str:

@@ -17,7 +17,7 @@ import enum
 import re
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, takewhile
 from operator import attrgetter
@@ -25,6 +25,7 @@ from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 from launcher.common.events.event_types import HeldUpEvent
+from launcher.common.output import format_ranges
 
 #: torch's name for the process group that contains all ranks.
 WORLD_GROUP = "0"
@@ -213,7 +214,7 @@ class Blame:
         """A sentence that names the ranks, what they did and their line of code."""
         first = self.ranks[0]
         are_several = len(self.ranks) > 1
-        who = f"rank{'s' if are_several else ''} {format_rank_ranges(rank.rank for rank in self.ranks)}"
+        who = f"rank{'s' if are_several else ''} {format_ranges(rank.rank for rank in self.ranks)}"
         if first.node:
             who += f" on {', '.join(dict.fromkeys(rank.node for rank in self.ranks))}"
         where = f"{'are' if are_several else 'is'} in {self.line or 'an unknown line'}"
@@ -240,17 +241,6 @@ class Blame:
 def format_call(call: CollectiveCall) -> str:
     """Return a collective's name and sequence number, followed by its input shapes if they are known."""
     return f"{call} of {call.shape}" if call.shape else str(call)
-
-
-def format_rank_ranges(ranks: Iterable[int]) -> str:
-    """Format rank numbers as ranges, such as ``0-3, 5``."""
-    runs: list[list[int]] = []
-    for rank in sorted(set(ranks)):
-        if runs and rank == runs[-1][-1] + 1:
-            runs[-1].append(rank)
-        else:
-            runs.append([rank])
-    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
 # -- Hangs ---------------------------------------------------------------------------------------
@@ -544,7 +534,7 @@ def summarize_stacks(ranks: Sequence[RankSnapshot], first: Sequence[RankSnapshot
         frames = takewhile(lambda frame: not frame.file.endswith(entry_points), matching[0].stack)
         summaries.append(
             {
-                "ranks": format_rank_ranges(rank.rank for rank in matching),
+                "ranks": format_ranges(rank.rank for rank in matching),
                 "trouble": trouble,
                 "line": str(line) if line else "",
                 "lines": [f"{frame.file}:{frame.line} in {frame.function}" for frame in frames][:40],

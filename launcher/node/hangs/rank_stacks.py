@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from launcher.common.files import read_last_bytes
 from launcher.common.parent import descendants, proc_stat
 from launcher.node.hangs import blamed_rank
 from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
@@ -190,10 +191,7 @@ def read_abort_reason(log: Path) -> str:
 
 def read_log_tail(log: Path) -> str:
     """Return the last MiB of a log, or an empty string if it cannot be read."""
-    with contextlib.suppress(OSError), log.open("rb") as file:  # The log may be missing if the disk is full.
-        file.seek(max(0, log.stat().st_size - TAIL_BYTES))
-        return file.read().decode(errors="replace")
-    return ""
+    return read_last_bytes(log, TAIL_BYTES).decode(errors="replace")
 
 
 def bytes_written(pid: int, *, main_thread_only: bool = False) -> int:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
+
+from launcher.common.files import read_last_bytes
 
 #: Matches the common formats of a training loss: ``loss:  7.31``, ``{'loss': '7.31'``, ``reduced_train_loss=7.31``,
 #: ``lm_loss: 7.31``, ``loss train: 7.31``. Other names, such as ``aux_loss``, are only components of the loss.
@@ -25,14 +26,8 @@ TAIL_BYTES = 1 << 16
 
 def read_latest_loss(log: str) -> float | None:
     """Guess the latest training loss from the last 64 KiB of the file ``log``, or return None if none can be read."""
-    try:
-        with open(log, "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
-            lines = LINE_BREAK_PATTERN.split(
-                WRAPPED_LOSS_PATTERN.sub(rb"\1 ", ANSI_COLOR_PATTERN.sub(b"", file.read()))
-            )
-    except OSError:  # The log is missing, or the file system is unavailable.
-        return None
+    tail = ANSI_COLOR_PATTERN.sub(b"", read_last_bytes(log, TAIL_BYTES))
+    lines = LINE_BREAK_PATTERN.split(WRAPPED_LOSS_PATTERN.sub(rb"\1 ", tail))
     return next((loss for line in reversed(lines) if (loss := parse_loss(line)) is not None), None)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from launcher.config import titan_config
 from launcher.preflight import defaults
-from launcher.preflight.number_ranges import find_out_of_range
+from launcher.preflight.setting_rules import find_out_of_range
 
 HUGE = 10**30
 
