@@ -76,8 +76,8 @@ def test_source_code_uses_event_classes_instead_of_kind_and_field_strings() -> N
     """mypy checks only the code that uses the classes, so this ensures that every kind in use is declared."""
     untyped = re.compile(r"""event\.(get\(|fields\[)|event\.kind (==|!=|(not )?in) [("{]|\{event\.kind for""")
     # `ExitInfo.from_event` takes a mapping, because it also reads the error files of ranks.
-    texts = {path.name: path.read_text() for path in SOURCES if path.name != "exit_causes.py"}
-    assert [name for name, text in texts.items() if untyped.search(text)] == []
+    texts = {path: path.read_text() for path in SOURCES if path.name != "exit_causes.py"}
+    assert [path for path, text in texts.items() if untyped.search(text)] == []
 
     def constructs_plain_event(text: str) -> bool:
         return bool(re.search(r"(?<![\w.])Event\(", text)) and any(
@@ -86,7 +86,7 @@ def test_source_code_uses_event_classes_instead_of_kind_and_field_strings() -> N
 
     # The fields of these events are known only at run time.
     dynamic_writers = {"event_types.py", "__init__.py", "telemetry.py", "text_logs.py", "torchft_records.py"}
-    assert {name for name, text in texts.items() if constructs_plain_event(text)} == dynamic_writers
+    assert {path.name for path, text in texts.items() if constructs_plain_event(text)} == dynamic_writers
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
