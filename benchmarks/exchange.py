@@ -31,7 +31,8 @@ from torchft.process_group import ReconfigureOptions
 
 from benchmarks.support.links import Host, hosts
 from benchmarks.support.results import keep
-from launcher.train.exchange import gloo, reduction_tree
+from launcher.data.step_layout import plan_layout
+from launcher.train.exchange import gloo
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.exchange.gloo import WatchedGlooGroup
 
@@ -81,7 +82,7 @@ def sum_methods(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str,
 
     exchange = TreeAllReduce(members, torch.device("cpu"))
     exchange.timeout = TIMEOUT
-    layout = reduction_tree.plan_layout(MICRO_BATCHES, members.num_members)
+    layout = plan_layout(MICRO_BATCHES, members.num_members)
     own_parts = [torch.ones(ELEMENTS) for _ in layout.parts[members.member_index]]
 
     def tree_all_reduce() -> None:

@@ -268,7 +268,7 @@ def replace_kernels() -> None:
     """Replace torchtitan's MoE kernels, which require triton and are imported with every model."""
 
     def generate_permute_indices(*arguments: Any, **options: Any) -> Any:
-        from launcher.train.trainer import load_cpu_moe_kernels
+        from launcher.train.runtime.import_patches import load_cpu_moe_kernels
 
         return load_cpu_moe_kernels().generate_permute_indices(*arguments, **options)
 

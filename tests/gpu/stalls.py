@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from launcher.train.exchange import reduction_tree
+from launcher.data.step_layout import plan_layout
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.gradients import gradient_sum
 
@@ -65,7 +65,7 @@ def main() -> None:
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))).to(GPU)
     exchange: Any = WatchedExchange()
     sums = gradient_sum.GradientSum(model.parameters(), 2, exchange)
-    sums.start_step(reduction_tree.plan_layout(2, 2), 0)
+    sums.start_step(plan_layout(2, 2), 0)
     sums.start_micro_batch(0)
     loss = model(torch.ones(1, WIDTH, device=GPU)).sum()
 

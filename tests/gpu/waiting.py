@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
-from launcher.train.exchange import reduction_tree
+from launcher.data.step_layout import plan_layout
 from launcher.train.exchange.allreduce import TreeAllReduce
 from tests.gpu.stalls import GPU, Echo
 
@@ -20,7 +20,7 @@ def main() -> None:
     exchange = TreeAllReduce(Echo(), GPU, over_tcp=False)
     exchange.overlaps = True
     total = torch.ones(64, device=GPU)
-    exchange.start_step(reduction_tree.plan_layout(2, 2), 0, [total])
+    exchange.start_step(plan_layout(2, 2), 0, [total])
     exchange.send(0, total.mul_(2))
     exchange.flush()
 

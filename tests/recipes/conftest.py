@@ -23,6 +23,6 @@ def titan() -> Any:
 
     torch.set_num_threads(1)
     trainer.load_torchtitan(["--model.name=module:recipe"])
-    from launcher.train import titan
+    from launcher.train.extras import titan4
 
-    return titan
+    return titan4

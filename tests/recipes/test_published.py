@@ -62,7 +62,7 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     from transformers import AutoModelForCausalLM
 
     from launcher.train.extras.titan4 import hf_weights
-    from launcher.train.gradients.gradient_sum import local_shard
+    from launcher.train.gradients.shards import local_shard
 
     write_tokens(tmp_path / "tokens", range(200))
     extra_flags = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]

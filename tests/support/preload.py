@@ -2,7 +2,7 @@
 
 import contextlib
 
-from launcher.train.trainer import prepare_device
+from launcher.train.runtime.import_patches import prepare_device
 
 prepare_device("cpu")
 with contextlib.suppress(ImportError):  # The ranks repeat the import, and report the error.

@@ -49,6 +49,9 @@ class FakeManager:
         self.calls.append("quorum")
         self.error = None
 
+    def commit_and_sum(self, words: Any) -> tuple[bool, Any]:
+        return self.should_commit(), words
+
     def should_commit(self) -> bool:
         is_committed = self.error is None
         self.step += is_committed

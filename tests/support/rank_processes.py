@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from launcher.train.trainer import prepare_device
+from launcher.train.runtime.import_patches import prepare_device
 
 #: The time that each rank has to return its result.
 TIMEOUT_SECONDS = 100.0

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.network import free_port
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.settings import Settings
 from tests.support.data_files import write_tokens
 from tests.support.paths import REPOSITORY
@@ -122,6 +123,7 @@ def run_rank(connection: Connection, run_dir: Path, rank: int, ranks: int, port:
     )
     from launcher.train.loop import Trainer
     from launcher.train.runtime.recorder import Recorder
+    from launcher.train.titan import ADAPTER
 
     with Path(f"{run_dir}.{rank}.log").open("w") as log:
         os.dup2(log.fileno(), sys.stdout.fileno())
@@ -130,7 +132,7 @@ def run_rank(connection: Connection, run_dir: Path, rank: int, ranks: int, port:
     error = ""
     recorder = Recorder(f"{run_dir}.{rank}.jsonl", replica=0, rank=rank, attempt=1)
     try:
-        Trainer(config, recorder).run()
+        Trainer(config, recorder, ADAPTER, RankSettings.from_env()).run()
     except BaseException:
         error = traceback.format_exc()
     recorder.flush()

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from launcher.checkpoints import on_disk
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.preflight import checks
 from launcher.preflight.resuming.setting_changes import learning_rate
 from launcher.preflight.torchtitan_check import ModelCheckResult
@@ -29,7 +30,12 @@ def start(run: Submitted) -> Any:
     from launcher.train.loop import Trainer
 
     flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
-    return Trainer(titan.load_config(flags), flushing_recorder(Path(f"{run.name}.jsonl").absolute()))
+    return Trainer(
+        titan.load_config(flags),
+        flushing_recorder(Path(f"{run.name}.jsonl").absolute()),
+        titan.ADAPTER,
+        RankSettings.from_env(),
+    )
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ use the wrapped weight.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.settings import Settings
 from tests.support.rank_processes import run_on_ranks
 from tests.support.short_training import CONFIG
@@ -47,9 +49,9 @@ def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
 
     from launcher.train import titan
     from launcher.train.checkpoint import AsyncCheckpointer
-    from launcher.train.gradients.gradient_sum import local_shard
+    from launcher.train.gradients.shards import local_shard
     from launcher.train.gradients.weight_hash import weight_hash
-    from launcher.train.membership.membership import Membership
+    from launcher.train.membership.heal_state import HealState
 
     def model(seed: int) -> Any:
         flags = [f"--job.config_file={CONFIG}", f"--debug.seed={seed}", *SMALL, *FLOAT8]
@@ -68,17 +70,16 @@ def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
     results["trained"] = state(first)
     results["wrapped"] = any(local_shard(weight) is not weight.to_local() for weight in first.parameters())
 
-    checkpoints = AsyncCheckpointer(folder, 1, first.named_state(0, 0))
+    checkpoints = AsyncCheckpointer(folder, 1, first.named_state(0, 0), RankSettings.from_env())
     checkpoints.save(1, first.named_state(1, 0), is_last=True)
     checkpoints.wait(60)
     second.load(folder / "step-1")
     results["loaded"] = state(second)
 
-    sent = Membership._state_for_heal(
-        SimpleNamespace(_model=first, _recorder=SimpleNamespace(replica=0), _settings_digest="")
-    )  # type: ignore[arg-type]
+    origin: Any = SimpleNamespace(replica=0, lineage=())
+    sender = HealState(first, origin, origin, 0, int, pytest.fail, dict, lambda _: None)
     with torch.no_grad():
-        Membership._copy_state(SimpleNamespace(_model=third), sent)  # type: ignore[arg-type]
+        dataclasses.replace(sender, model=third)._copy_state(sender.state_dict())
     third.on_weights_changed()
     results["healed"] = state(third)
 

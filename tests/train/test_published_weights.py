@@ -50,6 +50,7 @@ def test_loaded_hf_model_gives_same_loss_and_its_export_same_logits_as_transform
     from transformers import AutoModelForCausalLM
 
     from launcher.train.export import export_model
+    from launcher.train.titan import ADAPTER
 
     reference = publish(tmp_path / "model", tied=tied, **options)
     assert (len([*(tmp_path / "model").glob("*.safetensors")]) > 1) != tied
@@ -66,7 +67,7 @@ def test_loaded_hf_model_gives_same_loss_and_its_export_same_logits_as_transform
     assert loss > 8, "the weights must be large enough to affect the loss"
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    export_model(instance._config, saved, tmp_path / "half", ExportDefaults(), "bfloat16")
+    export_model(ADAPTER, instance._config, saved, tmp_path / "half", ExportDefaults(), "bfloat16")
     assert (
         hf_model.read_tensor_entries(tmp_path / "half").keys()
         == hf_model.read_tensor_entries(tmp_path / "model").keys()
@@ -74,7 +75,7 @@ def test_loaded_hf_model_gives_same_loss_and_its_export_same_logits_as_transform
     half, full = (sum(file.stat().st_size for file in (tmp_path / name).glob("*.safe*")) for name in ("half", "model"))
     assert half == pytest.approx(full / 2, rel=0.05)
 
-    export_model(instance._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
+    export_model(ADAPTER, instance._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.tie_word_embeddings is tied
     assert model.config.max_position_embeddings == reference.config.max_position_embeddings
@@ -89,6 +90,7 @@ def test_published_output_layer_is_kept_although_config_declares_tied_embeddings
     from transformers import AutoModelForCausalLM
 
     from launcher.train.export import export_model
+    from launcher.train.titan import ADAPTER
 
     folder = tmp_path / "model"
     publish(folder, tied=False)
@@ -107,7 +109,7 @@ def test_published_output_layer_is_kept_although_config_declares_tied_embeddings
     instance.run()
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    export_model(instance._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
+    export_model(ADAPTER, instance._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.pad_token_id == model.generation_config.pad_token_id == 6
     samples = torch.arange(60).view(3, 20)

@@ -43,7 +43,7 @@ def test_document_tokens_match_torchtitan_tokenizer(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(debug, "CORPUS_CHARS", debug.CORPUS_CHARS // 10)
     from tokenizers import Tokenizer, processors
 
-    from launcher.train.trainer import prepare_device
+    from launcher.train.runtime.import_patches import prepare_device
 
     prepare_device("cpu")
     from torchtitan.components.tokenizer import HuggingFaceTokenizer

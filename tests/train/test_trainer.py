@@ -16,13 +16,8 @@ import torch
 from launcher.common.network import free_port
 from launcher.common.protocol.exit_causes import RankExit
 from launcher.train.runtime.debug_server import handle_profile_request
-from launcher.train.trainer import (
-    prepare_device,
-    require_driver,
-    require_supported_gpu,
-    skip_compile_on_cpu,
-    stub_modules,
-)
+from launcher.train.runtime.device_checks import require_driver, require_supported_gpu
+from launcher.train.runtime.import_patches import prepare_device, skip_compile_on_cpu, stub_modules
 from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -112,7 +107,7 @@ class TestDevice:
     def test_skip_compile_on_cpu_disables_torch_compile_temporarily(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("TFT_DEVICE", "cpu")
         original = torch.compile
-        with skip_compile_on_cpu():
+        with skip_compile_on_cpu("cpu"):
             assert torch.compile(len, mode="max-autotune") is len
         assert torch.compile is original
 

@@ -15,11 +15,11 @@ from launcher.common.protocol.transport import Fallbacks, Transport, has_reached
 class FallbackPolicy:
     """Counts one rank's transport failures, and merges its history of fallbacks with those of all other ranks."""
 
-    def __init__(self, safest: Transport, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, safest: Transport, settings: RankSettings, clock: Callable[[], float] = time.time) -> None:
         """Note the active network ports, and read the history that the launcher passed in ``TFT_FALLBACKS``."""
         self._safest = safest
         self._clock = clock
-        inherited = json.loads(RankSettings.from_env().fallbacks)
+        inherited = json.loads(settings.fallbacks)
         self.history = Fallbacks.from_numbers(inherited.get("numbers", ()), inherited.get("t", 0.0))
 
         self.has_proposed_fallback = False

@@ -17,19 +17,8 @@ from functools import cache
 
 import torch
 
-from launcher.data.step_layout import StepLayout, Subtree, plan_layout, subtrees_in
+from launcher.data.step_layout import StepLayout
 from launcher.train.exchange import float8_blocks
-
-__all__ = [
-    "MergePlan",
-    "StepLayout",
-    "Subtree",
-    "merge_plan",
-    "num_merges",
-    "plan_layout",
-    "reduce_rows",
-    "subtrees_in",
-]
 
 
 def num_merges(number: int, *, is_last: bool) -> int:

@@ -22,17 +22,20 @@ from torchft.local_sgd import DiLoCo, LocalSGD
 
 from launcher.common.events.event_types import ProgressEvent, WeightsEvent
 from launcher.common.protocol.exit_causes import Cause
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.torchft_adapter import outer_optimizer, perform_sync, read_sync_schedule
 from launcher.config.config_type import JobConfig
-from launcher.train import titan
-from launcher.train.gradients.gradient_sum import local_shard
+from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import weight_hash
 from launcher.train.loop import Trainer
 from launcher.train.membership.heal_transport import transfer_timeout
 from launcher.train.membership.membership import Membership
-from launcher.train.quorum.manager import SingleGroupManager, StepFailedError, abort_step
+from launcher.train.quorum.collectives import StepFailedError, abort_step
+from launcher.train.quorum.manager import SingleGroupManager
 from launcher.train.quorum.step_messages import StepRequests
 from launcher.train.runtime.recorder import Recorder
+from launcher.train.titan import TitanModel, build_semi_sync
+from launcher.train.titan_adapter import TitanAdapter
 
 #: Minimum interval between progress events. It must be well below the 8 s after which a pause can count as a stall.
 PROGRESS_INTERVAL_SECONDS = 2.0
@@ -49,7 +52,7 @@ class WeightSynchronizer:
     def __init__(
         self,
         method: LocalSGD | DiLoCo,
-        model: titan.TitanModel,
+        model: TitanModel,
         wait_for_quorum: Callable[[], object],
         on_sync: Callable[[], object],
     ) -> None:
@@ -184,19 +187,14 @@ class SemiSyncMembership(Membership):
         if (group := self._network.nccl) is not None:
             # The all-reduces of all weights are enqueued at once, and each one's timeout starts at that moment.
             group.collective_timeout = max(self._timeout, transfer_timeout(map(local_shard, self._model.parameters())))
-            self.manager.nccl = group
+            self._network.route_allreduces(over_nccl=True)
 
-    def _state_for_heal(self) -> dict[str, Any]:
-        """Return the state for a healing group, including the local step and the step of the latest sync."""
-        return {
-            **super()._state_for_heal(),
-            "own_step": self.local_manager.current_step(),
-            "synced_step": self.synced_step,
-        }
+    def _local_progress(self) -> dict[str, int]:
+        """Return the local step and the step of the latest sync."""
+        return {"own_step": self.local_manager.current_step(), "synced_step": self.synced_step}
 
-    def _copy_state(self, state: dict[str, Any]) -> None:
-        """Copy the received shards into the model, and adopt the sender's local step and latest synced step."""
-        super()._copy_state(state)
+    def _adopt_progress(self, state: dict[str, Any]) -> None:
+        """Adopt the sender's local step and latest synced step."""
         self.local_manager.load_state_dict({"step": state["own_step"]})
         self.synced_step = state["synced_step"]
 
@@ -205,8 +203,7 @@ class SemiSyncMembership(Membership):
 
         `needs_quorum` is cleared, unless ``requests`` contains a request to leave the run.
         """
-        self.has_trained = True
-        self.needs_quorum = bool(requests.leave)
+        self._end_step(needs_quorum=bool(requests.leave))
         if self._recorder.rank == 0 and time.monotonic() - self._reported_at >= PROGRESS_INTERVAL_SECONDS:
             # Without these events, the monitor would treat a long period between syncs as a hang.
             self._reported_at = time.monotonic()
@@ -218,16 +215,17 @@ class SemiSyncTrainer(Trainer):
 
     _membership_type = SemiSyncMembership
     _membership: SemiSyncMembership
+    _model: TitanModel
     _non_finite_cause = Cause.NOT_FINITE
     """A non-finite gradient affects only this group, which can restart and heal from the others."""
 
-    def __init__(self, config: JobConfig, recorder: Recorder) -> None:
+    def __init__(self, config: JobConfig, recorder: Recorder, titan: TitanAdapter[Any], settings: RankSettings) -> None:
         """Set up the trainer and the weight synchronizer, changing the ``auto`` transport in ``config`` to gloo."""
         if config.fault_tolerance.process_group == "auto":
             # Only the per-step gradient exchange can detect that NCCL does not work.
             config.fault_tolerance.process_group = "gloo"
-        super().__init__(config, recorder)
-        method = titan.build_semi_sync(config, self._membership.manager, self._model)
+        super().__init__(config, recorder, titan, settings)
+        method = build_semi_sync(config, self._membership.manager, self._model)
         self._synchronizer = WeightSynchronizer(
             method, self._model, self._wait_for_sync_quorum, self._record_busy_syncing
         )
@@ -252,7 +250,7 @@ class SemiSyncTrainer(Trainer):
         The caller must then retry. A failed quorum also aborts the connections to the other groups.
         """
         membership = self._membership
-        membership.needs_quorum = True
+        membership.require_quorum()
         try:
             return membership.try_start_step(self._load_checkpoint)
         except StepFailedError:

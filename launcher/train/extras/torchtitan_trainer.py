@@ -8,20 +8,27 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import nn
 from torch.distributed import Work
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.transport import Transport
-from launcher.train.exchange import reduction_tree
+from launcher.config.config_type import JobConfig
+from launcher.data.step_layout import plan_layout
 from launcher.train.exchange.group_network import GroupNetwork
 from launcher.train.extras.upstream_trainer import UpstreamModel
-from launcher.train.gradients.gradient_sum import ShareCheck, local_shard
+from launcher.train.gradients.gradient_sum import ShareCheck
+from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import weight_hash
 from launcher.train.loop import Outcome, StepResult, Trainer
 from launcher.train.quorum.step_manager import StepManager
+from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.validation import LOSS_SCALE
+from launcher.train.titan_adapter import TitanAdapter
 
 #: Number of elements in the tensor that tests the network.
 PROBE_NUMEL = 1 << 20
@@ -76,8 +83,8 @@ class GradientAverager:
         self._remaining_passes = dict.fromkeys(self._parameters, micro_batches)
         self._num_sent = 0
         network = self._network
-        manager.nccl = None if network.agreement.uses_tcp else network.nccl
-        network.start_step(reduction_tree.plan_layout(groups * micro_batches, groups), manager.participating_rank(), [])
+        network.route_allreduces(over_nccl=not network.agreement.uses_tcp)
+        network.start_step(plan_layout(groups * micro_batches, groups), manager.participating_rank(), [])
 
     def _on_gradient(self, parameter: nn.Parameter) -> None:
         """With the overlap transport, count a parameter's backward pass and average the gradients that are complete.
@@ -173,10 +180,13 @@ class _NoUpdateError(Exception):
 class TorchtitanTrainer(Trainer):
     """Runs the training loop on one rank, using torchtitan's training step."""
 
-    _model_type = UpstreamModel
     _reducer_type = GradientAverager
     _model: UpstreamModel
     _gradients: GradientAverager
+
+    def __init__(self, config: JobConfig, recorder: Recorder, titan: TitanAdapter[Any], settings: RankSettings) -> None:
+        """Set up the trainer with a model that torchtitan's own trainer builds."""
+        super().__init__(config, recorder, replace(titan, build_model=UpstreamModel), settings)
 
     def _fixed_share(self, replica: int) -> range:
         """Return the micro-batches of replica group ``replica``, which do not depend on the other participants."""

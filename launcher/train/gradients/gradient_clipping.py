@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from launcher.train.gradients.gradient_sum import local_shard
+from launcher.train.gradients.shards import local_shard
 
 #: Keeps the factor finite if all gradients are 0, as in torch.
 EPSILON = 1e-6

@@ -8,56 +8,20 @@ then adds the parts of all groups.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Protocol
 
 import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
 
 from launcher.common.protocol.exit_causes import Cause, RankExit
-from launcher.data.step_layout import StepLayout, Subtree, expected_layouts, num_device_sums
+from launcher.data.step_layout import StepLayout, Subtree, expected_layouts, num_device_sums, plan_layout
 from launcher.train.exchange import float8_blocks, reduction_tree
 from launcher.train.exchange.group_network import GroupNetwork
+from launcher.train.gradients.shards import allocate_host_buffers, local_shard, with_local_shard
 from launcher.train.gradients.weight_hash import weight_hash
 
 #: Number of elements at which a bucket is full. A bucket's sums are merged and sent as a unit.
 BUCKET_NUMEL = 16 << 20
-
-
-def local_shard(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's shard of a tensor, without DTensor or float8 wrappers."""
-    shard = tensor.to_local() if isinstance(tensor, DTensor) else tensor
-    inner: torch.Tensor = getattr(shard, "_tensor", shard)  # See `unwrap_float8`.
-    return inner
-
-
-@torch.no_grad()
-def unwrap_float8(weight: torch.Tensor) -> torch.Tensor:
-    """Return a weight without torchao's float8 wrapper, so that it can be saved.
-
-    If FSDP all-gathers in float8, torchao wraps the local shard. The wrapper has no storage, so copying
-    it yields garbage.
-    """
-    shard = weight.to_local() if isinstance(weight, DTensor) else weight
-    return with_local_shard(weight, local_shard(shard)) if hasattr(shard, "_tensor") else weight
-
-
-def with_local_shard(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
-    """Wrap ``shard`` as a DTensor that is sharded like ``tensor``, or return it as is for a plain ``tensor``."""
-    if not isinstance(tensor, DTensor):
-        return shard
-    return DTensor.from_local(shard, tensor.device_mesh, tensor.placements, shape=tensor.shape, stride=tensor.stride())
-
-
-def allocate_host_buffers(like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Allocate zeroed host buffers, pinned for GPU tensors, for tensors that differ only in their first dimension.
-
-    There is one buffer for each tensor in ``like``. The tensors must have the same dtype.
-
-    The buffers share one allocation, because torch rounds each pinned allocation up to a power of two.
-    """
-    sizes = [len(tensor) for tensor in like]
-    pinned = any(tensor.device.type != "cpu" for tensor in like)
-    return list(torch.zeros(sum(sizes), *like[0].shape[1:], dtype=like[0].dtype, pin_memory=pinned).split(sizes))
 
 
 def sum_dtype(sums: str) -> torch.dtype:
@@ -282,7 +246,7 @@ class GradientSum:
 
     def start_local_step(self) -> None:
         """Start a step of one micro-batch that involves no other group, and prepare for its backward pass."""
-        self.start_step(reduction_tree.plan_layout(1, 1), 0)
+        self.start_step(plan_layout(1, 1), 0)
         self.start_micro_batch(0)
 
     def start_micro_batch(self, number: int) -> None:
@@ -441,3 +405,34 @@ class GradientSum:
             bucket.round_(bucket.total)
         if not self._is_last_in_part:
             bucket.host_sums[merges].copy_(bucket.total, non_blocking=True)
+
+
+class GradientReducer(Protocol):
+    """Combines one rank's gradients across replica groups, as `GradientSum` and `GradientAverager` do.
+
+    Each implementation has its own ``start_step``, which only its own trainer calls.
+    """
+
+    share_check: ShareCheck
+
+    def __init__(
+        self,
+        parameters: Iterable[nn.Parameter],
+        micro_batches: int,
+        network: GroupNetwork,
+        *,
+        dtype: torch.dtype,
+        groups: int,
+    ) -> None: ...
+    def warm_up(self, groups: int) -> None: ...
+    def start_local_step(self) -> None: ...
+    def flush(self) -> None: ...
+    def finish(self) -> None: ...
+    def assign_gradients(self) -> None: ...
+    def digest(self, *, flip_a_bit: bool = False) -> int: ...
+    @property
+    def buffers(self) -> Sequence[torch.Tensor]: ...
+    @property
+    def is_infinite(self) -> torch.Tensor: ...
+    @property
+    def checksum(self) -> torch.Tensor: ...

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch.optim import Adam, AdamW, Optimizer
 
-from launcher.train.gradients.gradient_sum import local_shard
+from launcher.train.gradients.shards import local_shard
 
 #: The entries of a parameter group that differ between steps, or that are not options.
 _NON_OPTIONS = ("params", "param_names", "lr", "initial_lr")

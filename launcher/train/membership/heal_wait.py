@@ -26,7 +26,8 @@ from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.membership.heal_backoff import HealStreak, streak_from_events
 from launcher.train.membership.heal_transport import HealTransport
-from launcher.train.quorum.manager import max_over_ranks, read_lighthouse_status, run_or_fail_step
+from launcher.train.quorum.collectives import max_over_ranks, run_or_fail_step
+from launcher.train.quorum.manager import read_lighthouse_status
 from launcher.train.rank import StopRequest
 from launcher.train.runtime.recorder import Recorder
 
@@ -46,7 +47,9 @@ BACKOFF_POLL_SECONDS = 2.0
 class HealWaiter:
     """Runs one rank's part of waiting for heals, both in a healing group and in the groups that wait for it."""
 
-    def __init__(self, recorder: Recorder, stop_request: StopRequest, timeout: Callable[[], timedelta]) -> None:
+    def __init__(
+        self, recorder: Recorder, stop_request: StopRequest, settings: RankSettings, timeout: Callable[[], timedelta]
+    ) -> None:
         """Read the failed heals of the group's earlier attempts on rank 0.
 
         ``timeout`` returns how long to wait for a group that reports no progress.
@@ -54,7 +57,7 @@ class HealWaiter:
         self._recorder = recorder
         self._stop_request = stop_request
         self._timeout = timeout
-        path = RankSettings.from_env().events_file if recorder.rank == 0 and recorder.attempt > 1 else None
+        path = settings.events_file if recorder.rank == 0 and recorder.attempt > 1 else None
         self._streak = streak_from_events(read_recent_events(Path(path)) if path else ())
         self._polled_at: float | None = None
         """Monotonic time of the latest `poll_heal`, or None if this group is not healing."""

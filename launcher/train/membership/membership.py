@@ -16,43 +16,46 @@ import os
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from enum import Enum, auto
 from functools import partial
 from typing import Any, NoReturn
 
 import torch
 
 from launcher.checkpoints.lineage import with_commit
-from launcher.common.events.event_types import BusyEvent, DamagedEvent, GatheredEvent, HealEvent
+from launcher.common.events.event_types import BusyEvent, GatheredEvent
 from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.common.protocol.presence import PresenceConnection
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.signature import resume_advice
 from launcher.config.config_type import JobConfig
-from launcher.train import titan
 from launcher.train.exchange.group_network import GroupNetwork
-from launcher.train.gradients.gradient_sum import local_shard
+from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import group_digest
+from launcher.train.membership.departure import Departure, DepartureFacts, choose_departure
+from launcher.train.membership.heal_state import HealState
 from launcher.train.membership.heal_transport import HealTransport, transfer_timeout
 from launcher.train.membership.heal_wait import HealWaiter
 from launcher.train.membership.lateness import LatenessWatch
-from launcher.train.membership.rank_signature import require_run_signature, trainer_signature
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.quorum.collectives import (
+    StepFailedError,
+    gather_over_groups,
+    max_over_ranks,
+    run_or_fail_step,
+    sum_over_groups,
+)
 from launcher.train.quorum.manager import (
     LighthouseWatcher,
     NoQuorumError,
     SingleGroupManager,
-    StepFailedError,
     TrainerManager,
-    gather_over_groups,
-    max_over_ranks,
     read_lighthouse_status,
-    run_or_fail_step,
-    sum_over_groups,
 )
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.quorum.step_messages import StepRequests
 from launcher.train.rank import StopRequest, run_has_finished, run_is_cancelled
 from launcher.train.runtime.background_read import BackgroundRead
+from launcher.train.runtime.rank_signature import require_run_signature, trainer_signature
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.micro_batches import MicroBatchLoader, repr_digest
 from launcher.train.step.save_schedule import CheckpointSchedule
@@ -69,16 +72,6 @@ POLL_INTERVAL_SECONDS = 0.5
 RESTART_WAIT_SECONDS = 30.0
 
 
-class Departure(Enum):
-    """Whether this replica group stays in the run, leaves it, or leaves as the last group and must save."""
-
-    STAYS = auto()
-    LEAVES = auto()
-    """Other groups continue training, or this group has no state that needs saving."""
-    LEAVES_LAST = auto()
-    """No group is known to continue training, so this group saves a checkpoint."""
-
-
 class Membership:
     """Handles quorums, heals and the decision to leave the run for this rank's replica group."""
 
@@ -89,11 +82,12 @@ class Membership:
         self,
         config: JobConfig,
         recorder: Recorder,
-        model: titan.TitanModel,
+        model: ReplicaModel,
         batches: MicroBatchLoader,
         network: GroupNetwork,
         saves: CheckpointSchedule,
         stop_request: StopRequest,
+        settings: RankSettings,
         *,
         sums: torch.dtype,
     ) -> None:
@@ -109,17 +103,27 @@ class Membership:
         """The step of the run's latest checkpoint. Only rank 0 reads it."""
         self._tried_step = 0
         """The step of the latest checkpoint that this group has tried to catch up with."""
-        self._heals = 0
+        self._settings = settings
         self._stop_request = stop_request
         self._gpu = gpu_signature(model.device, is_compared=config.debug.deterministic)
         self._signature = trainer_signature(config, batches.digest, str(sums), self._gpu, PROTOCOL_VERSION)
-        self._settings_digest = repr_digest(self._signature, RankSettings.from_env().run_name)
+        self._settings_digest = repr_digest(self._signature, self._settings.run_name)
         self._timeout = timedelta(milliseconds=config.fault_tolerance.process_group_timeout_ms)
 
         self.manager: StepManager = SingleGroupManager()
         """The torchft manager, which counts steps and tracks the participating groups."""
+        self._heal_state = HealState(
+            model,
+            saves,
+            recorder,
+            self._settings_digest,
+            lambda: self.manager.current_step(),
+            self._exit_on_mismatch,
+            self._local_progress,
+            self._adopt_progress,
+        )
         self._heal_transport: HealTransport | None = None
-        self._heal_waiter = HealWaiter(recorder, stop_request, lambda: self._heal_timeout)
+        self._heal_waiter = HealWaiter(recorder, stop_request, settings, lambda: self._heal_timeout)
         self._lighthouse: LighthouseWatcher | None = None
         """The lighthouse watcher on rank 0, or None on the other ranks."""
         self._lateness: LatenessWatch | None = None
@@ -130,10 +134,9 @@ class Membership:
         """Step at which this group joined the run."""
 
         self.needs_quorum = True
-        """True if the next step must start with a new quorum."""
+        """True if the next step must start with a new quorum. Only `require_quorum` and `_end_step` change it."""
         self._is_cut_off = False
         """True if this group has to leave and could not get a quorum."""
-        settings = RankSettings.from_env()
         self.needs_quorum_always = settings.quorum_each_step
         self._requests = StepRequests()
         """The summed requests of all ranks in all groups, from the latest step."""
@@ -159,23 +162,25 @@ class Membership:
         From then on, other groups wait for this one. A group whose heals keep failing backs off first.
         """
         if self._config.fault_tolerance.enable:
-            require_run_signature(self._signature, resume_advice)
+            require_run_signature(self._signature, resume_advice, self._settings)
             self._heal_waiter.back_off()
             self.manager = self._create_manager()
         self.manager.load_state_dict({"step": step, "batches_committed": 0})
-        self._start_deadline = time.monotonic() + RankSettings.from_env().start_wait
+        self._start_deadline = time.monotonic() + self._settings.start_wait
 
     def _create_manager(self) -> TrainerManager:
         """Start the heal server and, on rank 0, the lighthouse watcher, and return a new torchft manager."""
-        settings = RankSettings.from_env()
+        settings = self._settings
         host = settings.node_address or os.uname().nodename
         address = settings.rank_address or host
-        self._heal_transport = HealTransport(address, self.record_busy, self._report_corruption, self._disposable_state)
+        self._heal_transport = HealTransport(
+            address, self.record_busy, self._heal_state.report_corruption, self._disposable_state
+        )
 
         manager = TrainerManager(
             pg=self._process_group,
-            load_state_dict=self._load_healed_state,
-            state_dict=self._state_for_heal,
+            load_state_dict=self._heal_state.load_state_dict,
+            state_dict=self._heal_state.state_dict,
             min_replica_size=1,
             use_async_quorum=False,
             init_sync=False,  # The shared seed already makes the initial weights equal.
@@ -183,6 +188,7 @@ class Membership:
             hostname=host,
             timeout=2 * self._timeout,
             checkpoint_transport=self._heal_transport,
+            nccl=self._network.allreduce_group,
             must_leave=lambda: self._syncs_every_step and self._stop_request.is_set,
         )
         manager.on_heal_poll = partial(self._heal_waiter.poll_heal, manager, self._process_group, self._heal_transport)
@@ -210,6 +216,10 @@ class Membership:
         return watch
 
     # -- Starting a step -------------------------------------------------------------------------
+
+    def require_quorum(self) -> None:
+        """Make the next step start with a new quorum."""
+        self.needs_quorum = True
 
     def try_start_step(self, load: Callable[[], int]) -> bool:
         """Join a new quorum if the next step needs one, and return whether the step can start.
@@ -247,7 +257,7 @@ class Membership:
                 self._lighthouse.reset(self.quorum_id, manager.participating_rank(), manager.num_participants())
             self._network.deadline.start_timing()
 
-        self.needs_quorum = True  # Cleared again if the step commits.
+        self.require_quorum()  # Cleared again if the step commits.
         return True
 
     def _weights_digest(self) -> int:
@@ -257,7 +267,7 @@ class Membership:
 
     def _retry_transport(self) -> None:
         """Renegotiate the transport within the current quorum, which also works while the lighthouse is down."""
-        self.needs_quorum = True  # In case the negotiation fails.
+        self.require_quorum()  # In case the negotiation fails.
         with self._recorder.busy("network"):
             self._network.connect(self.manager)
 
@@ -271,7 +281,7 @@ class Membership:
             StepFailedError: The manager has an error on some rank, for example because no rank could heal.
             RankExit: An interrupted heal left partially overwritten tensors.
         """
-        highest, negated_lowest = max_over_ranks(self._heals, -self._heals)
+        highest, negated_lowest = max_over_ranks(self._heal_state.heals, -self._heal_state.heals)
         if highest != -negated_lowest:
             raise RuntimeError("only some ranks of this replica group could heal")
         run_or_fail_step(self.manager, lambda: None)
@@ -331,11 +341,6 @@ class Membership:
         """Record a ``busy`` event that suspends hang detection for this group for as long as a heal may take."""
         self._recorder.record(BusyEvent(what=what, seconds=self._heal_timeout.total_seconds()))
 
-    def _report_corruption(self, problem: str) -> None:
-        """Log and record that a received state was corrupt. The transfer will be retried."""
-        print(problem, flush=True)
-        self._recorder.record(DamagedEvent(what="state", problem=problem))
-
     def _disposable_state(self) -> list[torch.Tensor]:
         """Return the tensors that a heal may overwrite in place: all of them at step 0 before joining, otherwise none.
 
@@ -346,35 +351,12 @@ class Membership:
             return []
         return [local_shard(tensor) for tensor in self._model.state()]
 
-    def _state_for_heal(self) -> dict[str, Any]:
-        """Return this rank's live state shards and their origin, to send to a healing group."""
-        shards = [local_shard(tensor) for tensor in self._model.state()]
-        origin = {"lineage": self._saves.lineage, "replica": self._recorder.replica, "settings": self._settings_digest}
-        return {"shards": shards, **origin}
+    def _local_progress(self) -> dict[str, int]:
+        """Return the counters that a heal transfers in addition to the manager's step."""
+        return {}
 
-    @torch.no_grad()
-    def _load_healed_state(self, state: dict[str, Any]) -> None:
-        """Copy a peer's state into the model and optimizer and record the heal, or exit if the settings differ.
-
-        On a GPU, this also clears ``state`` to free its memory.
-        """
-        if state["settings"] != self._settings_digest:
-            self._exit_on_mismatch()
-        source = state["replica"]
-        self._copy_state(state)
-        self._saves.lineage = state["lineage"]
-        self._heals += 1
-
-        if self._model.device.type != "cpu":
-            torch.accelerator.synchronize()  # Wait for the copies before freeing their source.
-            state.clear()
-            torch.accelerator.empty_cache()  # Make the memory of the received tensors available to NCCL.
-        self._recorder.record(HealEvent(step=self.manager.current_step(), source=source))
-
-    def _copy_state(self, state: dict[str, Any]) -> None:
-        """Copy the received shards into the model and optimizer state."""
-        for tensor, received in zip(self._model.state(), state["shards"], strict=True):
-            local_shard(tensor).copy_(received)
+    def _adopt_progress(self, state: dict[str, Any]) -> None:
+        """Adopt the sender's `_local_progress` from a received state."""
 
     def _exit_on_mismatch(self) -> NoReturn:
         """Exit with an error because another group has different data, settings or GPUs."""
@@ -477,38 +459,28 @@ class Membership:
 
     def on_step_committed(self, requests: StepRequests) -> None:
         """Mark this group as trained, store the summed ``requests``, and require a new quorum if they need one."""
-        self.needs_quorum = bool(requests.quorum or requests.leave)
+        self._end_step(needs_quorum=bool(requests.quorum or requests.leave))
         self._requests = requests
-        self.has_trained = True
         self._saves.lineage = with_commit(self._saves.lineage, self.manager.current_step() - 1, self.quorum_id)
         self._network.deadline.on_step_committed()
         if self._lateness is not None:
             self._lateness.on_step_committed()
+
+    def _end_step(self, *, needs_quorum: bool) -> None:
+        """Mark this group as trained, and set whether the next step needs a new quorum."""
+        self.has_trained = True
+        self.needs_quorum = needs_quorum
 
     # -- Leaving ---------------------------------------------------------------------------------
 
     def decide_departure(self) -> Departure:
         """Decide whether this group leaves the run now, because of a stop signal or because the run has finished.
 
-        All ranks must call this. If any group asked to leave, the groups vote. The first matching rule applies:
-
-        1. The group has to leave and got no quorum. It leaves, as the last group if it has trained, because it cannot
-           determine whether others are still training.
-        2. No new quorum is needed. It stays: leaving is deferred until all groups request a quorum,
-           so that no step fails.
-        3. It was not signaled to leave, and has not detected that the run is finished. It stays. A group checks for a
-           finished run only before its first quorum, while it trains alone, and after it dropped out.
-        4. The run is finished, or the group has not trained. It leaves.
-        5. It is the only group. It leaves as the last group.
-        6. The groups voted on leaving. It leaves. If all groups leave, the first participant acts as the last group.
-        7. No vote was possible, and the run is cancelled. Every group leaves as the last group.
-        8. No vote was possible because a step failed. It stays until the next quorum shows whether it is the last
-           group. With LocalSGD and DiLoCo, it leaves instead.
+        All ranks must call this. If any group asked to leave, the groups vote.
         """
-        if self._is_cut_off:
-            return Departure.LEAVES_LAST if self.has_trained else Departure.LEAVES
-        if not self.needs_quorum:
-            return Departure.STAYS
+        facts = DepartureFacts(self.has_trained, self._syncs_every_step, self._is_cut_off)
+        if self._is_cut_off or not self.needs_quorum:
+            return choose_departure(facts)
 
         manager = self.manager
         is_alone = self.quorum_id >= 0 and manager.num_participants() == 1
@@ -519,19 +491,18 @@ class Membership:
         must_leave, too_late = max_over_ranks(self._stop_request.is_set, is_too_late)
         all_leave = self._vote_on_leaving(must_leave) if self._requests.leave else None
 
-        if not (must_leave or too_late):
-            return Departure.STAYS
-        if too_late or not self.has_trained:
-            return Departure.LEAVES
-        if is_alone:
-            return Departure.LEAVES_LAST
-        if all_leave is not None:
-            return Departure.LEAVES_LAST if all_leave and manager.participating_rank() == 0 else Departure.LEAVES
-
-        (is_cancelled,) = max_over_ranks(run_is_cancelled())
-        if is_cancelled:
-            return Departure.LEAVES_LAST
-        return Departure.STAYS if self._syncs_every_step else Departure.LEAVES
+        is_first = bool(all_leave) and manager.participating_rank() == 0
+        facts = facts._replace(
+            must_leave=bool(must_leave),
+            is_finished=bool(too_late),
+            is_alone=is_alone,
+            all_leave=all_leave,
+            is_first=is_first,
+        )
+        if facts.depends_on_cancellation:
+            (is_cancelled,) = max_over_ranks(run_is_cancelled())
+            facts = facts._replace(is_cancelled=bool(is_cancelled))
+        return choose_departure(facts)
 
     def _vote_on_leaving(self, leaves: int) -> bool | None:
         """All-reduce ``leaves`` across groups and return whether all are leaving, or None if the all-reduce failed.

@@ -165,9 +165,9 @@ class StepThrottle:
     The delay is per micro-batch, so a group that takes over the work of a lost group takes longer.
     """
 
-    def __init__(self, share: float) -> None:
+    def __init__(self, share: float, settings: RankSettings) -> None:
         """Read TFT_MIN_STEP_SECONDS. ``share`` is a group's number of micro-batches per step when no group is lost."""
-        self._seconds_per_micro_batch = RankSettings.from_env().min_step_seconds / share
+        self._seconds_per_micro_batch = settings.min_step_seconds / share
         self._previous_end = -math.inf
 
     def reset(self) -> None:

@@ -24,9 +24,9 @@ from launcher.config.config_type import JobConfig
 from launcher.data.batches import count_micro_batches
 from launcher.train import checkpoint as checkpoints
 from launcher.train.gradients import gradient_clipping
-from launcher.train.gradients.gradient_sum import unwrap_float8
 from launcher.train.gradients.ordered_fsdp import use_ordered_reduce_scatter
 from launcher.train.gradients.prepared_update import PreparedUpdate, can_prepare
+from launcher.train.gradients.shards import unwrap_float8
 from launcher.train.models import memory_estimate
 
 

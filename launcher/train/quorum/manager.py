@@ -4,7 +4,6 @@
 - `TrainerManager` and `LighthouseWatcher` let the built-in trainer request a quorum only when a new one is needed.
   torchft requests one in every step, and therefore stalls when the lighthouse is slow or down. They also let a group
   that is waiting for a quorum save its state and leave.
-- `run_or_fail_step` runs an operation that involves other groups, and fails on all ranks if it fails on any.
 """
 
 from __future__ import annotations
@@ -19,10 +18,9 @@ import urllib.parse
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError, wait
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.distributed import AllreduceOptions, ReduceOp, Work
 from torchft import Manager
 from torchft.manager import MANAGER_ADDR_KEY, REPLICA_ID_KEY
@@ -35,19 +33,16 @@ from launcher.common.protocol.torchft_adapter import (
     completed_work,
     wrapped_group,
 )
+from launcher.train.quorum.collectives import CommitVote, OtherRankError, max_over_ranks
 from launcher.train.quorum.stand_ins import StandInFilter
-from launcher.train.quorum.step_manager import StepManager
-from launcher.train.quorum.step_messages import IntraGroupMessage
 from launcher.train.runtime.recorder import recorder
-
-T = TypeVar("T")
 
 #: Interval between polls of the lighthouse, and of a pending quorum request.
 POLL_INTERVAL_SECONDS = 0.5
 #: Timeout for the lighthouse's status page, which can be slow with a thousand groups.
 STATUS_TIMEOUT_SECONDS = 10.0
 #: How long a group that has to leave waits for a quorum.
-LEAVE_TIMEOUT_SECONDS = 10.0
+LAST_QUORUM_WAIT_SECONDS = 10.0
 #: Extracts the latest quorum's ID, and the number of groups that are waiting for the next one, from the status page.
 _STATUS_PATTERN = re.compile(rb"Current quorum_id: (\d+)(?s:.*?)\[(\d+)/\d+ participants")
 #: Number of replica groups that poll the lighthouse in each interval. The members of a quorum take turns.
@@ -92,10 +87,6 @@ class PeerUnreachableError(OSError):
     """Another replica group is not responding."""
 
 
-class OtherRankError(RuntimeError):
-    """Another rank of this replica group failed. That rank reports the cause."""
-
-
 class NoQuorumError(Exception):
     """Raised on all ranks of a group that has to leave but gets no quorum, for example if the lighthouse is down."""
 
@@ -103,16 +94,18 @@ class NoQuorumError(Exception):
 class TrainerManager(FailFastManager):
     """The built-in trainer's torchft manager, which can cancel a quorum request and sum data during a commit vote."""
 
-    payload: Sequence[int] = ()
-    """Data that is summed across the ranks together with the commit vote. See `commit`."""
-
-    nccl: ProcessGroup | None = None
-    """Process group for all-reducing GPU tensors, or None to send copies of them over TCP."""
-
-    def __init__(self, *args: Any, must_leave: Callable[[], bool] = lambda: False, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        must_leave: Callable[[], bool] = lambda: False,
+        nccl: Callable[[], ProcessGroup | None] = lambda: None,
+        **kwargs: Any,
+    ) -> None:
         """Create the manager and reroute its RPCs. ``must_leave`` returns True to give up waiting for a quorum."""
         super().__init__(*args, **kwargs)
         self._must_leave = must_leave
+        self._nccl = nccl
+        self._commit_vote = CommitVote()
         self.on_heal_poll: Callable[[bool], object] = lambda is_done: None
         """Called regularly on all ranks while any of them heals, with whether this rank's part has ended."""
         self._is_starting_quorum = False
@@ -132,6 +125,11 @@ class TrainerManager(FailFastManager):
         return ManagerInternals(self)
 
     @property
+    def nccl(self) -> ProcessGroup | None:
+        """The process group for all-reducing GPU tensors, or None to send copies of them over TCP."""
+        return self._nccl()
+
+    @property
     def quorum_id(self) -> int:
         return self.internals.quorum_id
 
@@ -141,7 +139,7 @@ class TrainerManager(FailFastManager):
         All ranks must call this, with the same ``weights_digest``.
 
         Raises:
-            NoQuorumError: The group must leave the run, and no quorum formed within `LEAVE_TIMEOUT_SECONDS`. The
+            NoQuorumError: The group must leave the run, and no quorum formed within `LAST_QUORUM_WAIT_SECONDS`. The
                 manager is then unusable.
         """
         self._stand_ins.weights_digest = weights_digest
@@ -183,7 +181,7 @@ class TrainerManager(FailFastManager):
     def _wait_for_all_ranks(self) -> None:
         """Block until the quorum request and any heal have completed on every rank. All ranks must call this.
 
-        The group cancels the request and raises `NoQuorumError` if a rank must leave, `LEAVE_TIMEOUT_SECONDS` have
+        The group cancels the request and raises `NoQuorumError` if a rank must leave, `LAST_QUORUM_WAIT_SECONDS` have
         passed, and no rank has a response. A failed request raises its error on that rank.
         """
         started = time.monotonic()
@@ -197,7 +195,7 @@ class TrainerManager(FailFastManager):
                 pending.result()
 
             has_quorum = self._quorum_response.done() and not self._quorum_response.exception()
-            gives_up = self._must_leave() and time.monotonic() - started > LEAVE_TIMEOUT_SECONDS
+            gives_up = self._must_leave() and time.monotonic() - started > LAST_QUORUM_WAIT_SECONDS
             any_waits, any_has_quorum, any_gives_up, any_heals = max_over_ranks(
                 not is_done, has_quorum, gives_up, self.internals.is_healing
             )
@@ -208,11 +206,11 @@ class TrainerManager(FailFastManager):
                 raise NoQuorumError
 
     def _vote(self, rank: int, step: int, agrees: bool, timeout: timedelta) -> bool:
-        """Return True if ``agrees`` is True on all ranks, using an all-reduce that also sums `payload`.
+        """Return True if ``agrees`` is True on all ranks, in an all-reduce with the words of `commit_and_sum`.
 
         This replaces torchft's RPC. The other arguments are ignored.
         """
-        return vote(self, agrees)
+        return self._commit_vote.cast(agrees)
 
     def allreduce(self, tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         """Start an all-reduce across groups, using `nccl` for GPU tensors if it is set. A lone group does nothing.
@@ -259,6 +257,10 @@ class TrainerManager(FailFastManager):
         if self.nccl is not None and self.num_participants() > 1 and (failure := self.nccl.errored()):
             self.report_error(failure)
         return super().should_commit(timeout)
+
+    def commit_and_sum(self, words: Sequence[int]) -> tuple[bool, Sequence[int]]:
+        """Call `should_commit`, and return its result and ``words`` summed over the ranks."""
+        return self._commit_vote.carry(words, self.should_commit)
 
     def register_state_dict_fn(self, key: str, load_state_dict: Any, state_dict: Any) -> None:
         """Register state for healing, except for torchft's DiLoCo fragments.
@@ -330,12 +332,11 @@ class SingleGroupManager:
 
     quorum_id = -1
     quorum_formed_at = 0.0
-    nccl: ProcessGroup | None = None
-    payload: Sequence[int] = ()
 
     def __init__(self) -> None:
         """Start at step 0 without an error."""
         self._step = 0
+        self._commit_vote = CommitVote()
         self._error: Exception | None = None
 
     def start_quorum(self, *, weights_digest: int = 0) -> None: ...
@@ -364,106 +365,17 @@ class SingleGroupManager:
 
     def should_commit(self) -> bool:
         """Vote with all ranks and clear the stored error. If no rank had one, advance the step and return True."""
-        is_committed = vote(self, self._error is None)
+        is_committed = self._commit_vote.cast(self._error is None)
         self._error = None
         self._step += is_committed
         return is_committed
+
+    def commit_and_sum(self, words: Sequence[int]) -> tuple[bool, Sequence[int]]:
+        """Call `should_commit`, and return its result and ``words`` summed over the ranks."""
+        return self._commit_vote.carry(words, self.should_commit)
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Set the current step to ``state["step"]``, ignoring the other entries."""
         self._step = state["step"]
 
     def shutdown(self, wait: bool) -> None: ...
-
-
-# -- Agreement between the ranks of one group ------------------------------------------------
-
-
-class StepFailedError(Exception):
-    """The step failed, typically because another group is lost or unreachable. All ranks raise this and retry."""
-
-
-def run_or_fail_step(manager: StepManager, work: Callable[[], T]) -> T:
-    """Run ``work`` and return its result, or raise `StepFailedError` on every rank if any rank has an error.
-
-    All ranks of the group must call this.
-
-    ``work`` communicates with other groups, and its exceptions are reported to the manager. An error that the manager
-    already has also counts as a failure.
-    """
-    result: Any = None
-    try:
-        result = work()
-    except Exception as error:
-        manager.report_error(error)
-
-    (any_failed,) = max_over_ranks(manager.errored() is not None)
-    if not any_failed:
-        return result
-    if not manager.errored():
-        manager.report_error(OtherRankError("another rank could not reach the other replica groups"))
-    raise StepFailedError(manager.errored())
-
-
-def sum_over_groups(manager: StepManager, values: torch.Tensor) -> None:
-    """Sum ``values`` in place across replica groups, raising `StepFailedError` on all ranks if any rank fails."""
-    run_or_fail_step(manager, lambda: manager.allreduce(values, reduce_op=ReduceOp.SUM).wait())
-
-
-def gather_over_groups(manager: StepManager, *values: int) -> list[list[int]]:
-    """Exchange ``values`` with all replica groups and return them in participant order. See `sum_over_groups`."""
-    gathered = torch.zeros(manager.num_participants(), len(values), dtype=torch.int64)
-    gathered[manager.participating_rank()] = torch.tensor(values)
-    sum_over_groups(manager, gathered)
-    rows: list[list[int]] = gathered.tolist()
-    return rows
-
-
-def max_over_ranks(*values: int, group: Any = None) -> list[int]:
-    """All-reduce the values over ``group`` (default: this replica group's ranks), and return the maximum of each."""
-    payload = torch.tensor([int(value) for value in values])
-    dist.all_reduce(payload, dist.ReduceOp.MAX, group=group)
-    largest: list[int] = payload.tolist()
-    return largest
-
-
-def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:
-    """Call ``find`` only on rank 0 of this replica group, and return its result on every rank of ``group``.
-
-    ``group`` defaults to the default process group. All of its ranks must call this. If ``find`` raises, the other
-    ranks keep waiting.
-
-    This gives the ranks a consistent view of the shared file system, where other nodes can see a change with a delay.
-    """
-    payload: list[Any] = [find() if dist.get_rank() == 0 else None]
-    dist.broadcast_object_list(payload, src=0, group=group)
-    result: T = payload[0]
-    return result
-
-
-def commit(manager: StepManager, message: IntraGroupMessage) -> tuple[bool, IntraGroupMessage]:
-    """Vote with all ranks on whether to commit the step, and return the result and ``message`` summed over the ranks.
-
-    A commit requires success on every rank, and advances the manager's step. ``message`` is summed in the same
-    collective, whatever the outcome.
-    """
-    manager.payload = message.to_words()
-    is_committed: bool = manager.should_commit()
-    total, manager.payload = manager.payload, ()
-    return is_committed, IntraGroupMessage.from_words(total)
-
-
-def abort_step(manager: StepManager) -> None:
-    """Hold the commit vote with all ranks to end a failed step. ``manager`` must already have an error.
-
-    The failed vote aborts the connections, so that the other groups also request a new quorum.
-    """
-    manager.should_commit()
-
-
-def vote(manager: StepManager, agrees: bool) -> bool:
-    """Return True if all ranks agree, using an all-reduce that also replaces ``manager.payload`` with its sum."""
-    votes = torch.tensor([int(not agrees), *manager.payload])
-    dist.all_reduce(votes)
-    objections, *manager.payload = votes.tolist()
-    return not objections

@@ -7,19 +7,13 @@ from typing import Protocol
 
 import torch
 from torch.distributed import ReduceOp, Work
-from torchft.process_group import ProcessGroup
 
 
 class StepManager(Protocol):
     """Counts steps and tracks the participating groups, as `TrainerManager` and `SingleGroupManager` do."""
 
-    payload: Sequence[int]
-    """Data that is summed across the ranks together with the commit vote. See `commit`."""
-
     quorum_formed_at: float
     """Monotonic time at which the lighthouse responded to the latest quorum request."""
-    nccl: ProcessGroup | None
-    """Process group for all-reducing GPU tensors, or None to send copies of them over TCP."""
 
     @property
     def quorum_id(self) -> int: ...
@@ -31,5 +25,6 @@ class StepManager(Protocol):
     def errored(self) -> Exception | None: ...
     def report_error(self, error: Exception, /) -> None: ...
     def should_commit(self) -> bool: ...
+    def commit_and_sum(self, words: Sequence[int]) -> tuple[bool, Sequence[int]]: ...
     def load_state_dict(self, state: dict[str, int], /) -> None: ...
     def shutdown(self, wait: bool) -> None: ...

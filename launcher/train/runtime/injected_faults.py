@@ -133,7 +133,8 @@ def before_each_micro_batch(hook: Callable[[], None]) -> None:
     This patches the built-in trainer if it is loaded, and otherwise the data loaders.
     """
     if trainer := sys.modules.get("launcher.train.loop"):
-        add_pre_hook(trainer.titan.TitanModel, "forward_backward", hook)
+        for model_type in trainer.ReplicaModel.__subclasses__():
+            add_pre_hook(model_type, "forward_backward", hook)
     else:
         before_each_sample(hook)
 

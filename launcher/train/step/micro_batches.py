@@ -19,8 +19,8 @@ from launcher.data.batches import count_micro_batches
 from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset
 from launcher.data.tokens import TokenFileInfo, token_files
-from launcher.train import titan
-from launcher.train.quorum.manager import broadcast_from_rank_0
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.quorum.collectives import broadcast_from_rank_0
 
 #: How long to retry failed reads. It must be below 300 s, when the other ranks of the group time out.
 READ_TIMEOUT_SECONDS = 240.0
@@ -35,7 +35,7 @@ class MicroBatchLoader:
     the micro-batches in this group's fixed share of the step.
     """
 
-    def __init__(self, config: JobConfig, model: titan.TitanModel) -> None:
+    def __init__(self, config: JobConfig, model: ReplicaModel) -> None:
         """Find the token files and build the dataset. All ranks of the group must call this.
 
         With LocalSGD and DiLoCo, the loader reads only this group's share of each step.

@@ -15,7 +15,7 @@ from launcher.common.events.event_types import SkippedEvent
 from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.gradients.gradient_sum import ShareCheck
-from launcher.train.quorum.manager import StepFailedError, gather_over_groups, max_over_ranks, run_or_fail_step
+from launcher.train.quorum.collectives import StepFailedError, gather_over_groups, max_over_ranks, run_or_fail_step
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.non_finite_verdict import Action, GroupReport, RetryState, TryResult
@@ -28,12 +28,12 @@ class NonFiniteExit(RankExit):
 class NonFiniteSteps:
     """Handles non-finite gradients on one rank. All ranks of the group must call the same methods."""
 
-    def __init__(self, recorder: Recorder, share_check: ShareCheck, cause: Cause) -> None:
+    def __init__(self, recorder: Recorder, share_check: ShareCheck, cause: Cause, settings: RankSettings) -> None:
         """Read the limit on skipped steps. ``cause`` is the exit cause beyond that limit."""
         self._recorder = recorder
         self._share_check = share_check
         self._cause = cause
-        self.state = RetryState(recorder.replica, RankSettings.from_env().max_skipped_steps)
+        self.state = RetryState(recorder.replica, settings.max_skipped_steps)
         self._quorum_id = -1
         """ID of the quorum in which the groups last merged their histories."""
 

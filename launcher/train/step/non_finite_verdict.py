@@ -46,7 +46,7 @@ class Action(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RetryVerdict:
     """The decision after a retry."""
 
     action: Action
@@ -146,19 +146,19 @@ class RetryState:
         self._is_rotated = len(shares) > 1 and [report.share for report in self._reports] == list(shares)
         return (shares[-1], *shares[:-1]) if self._is_rotated else tuple(shares)
 
-    def decide(self, step: int, group: int, results: Sequence[TryResult]) -> Verdict:
+    def decide(self, step: int, group: int, results: Sequence[TryResult]) -> RetryVerdict:
         """Return the verdict on a retry with these ``results``, and remember the result of participant ``group``."""
         self._second_try = None
         if (suspect := self._find_suspect(results)) is not None:
-            return Verdict(Action.MOVE, suspect)
+            return RetryVerdict(Action.MOVE, suspect)
         if not any(result.is_sum_infinite for result in results):
-            return Verdict(Action.COMMIT)
+            return RetryVerdict(Action.COMMIT)
 
         # Rotating reveals nothing if every share is non-finite, or if finite shares overflow when they are added.
         if not self._is_rotated and len({result.is_share_infinite for result in results}) > 1:
             self._second_try = step, self._shares[group], results[group].is_share_infinite
-            return Verdict(Action.ROTATE)
-        return Verdict(Action.SKIP if self.skipped_before(step) < self._max_skipped else Action.STOP)
+            return RetryVerdict(Action.ROTATE)
+        return RetryVerdict(Action.SKIP if self.skipped_before(step) < self._max_skipped else Action.STOP)
 
     def _find_suspect(self, results: Sequence[TryResult]) -> int | None:
         """Return the participant that most often got a non-finite result where another got a finite one, or None."""

@@ -11,18 +11,19 @@ from launcher.checkpoints.lineage import Lineage, read_lineage
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import LAUNCHER
 from launcher.common.events.event_types import DamagedEvent, LoadedEvent
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
-from launcher.train import titan
 from launcher.train.checkpoint import PERMANENT_SAVE_TIMEOUT_SECONDS, AsyncCheckpointer, is_readable, load_latest
-from launcher.train.gradients.gradient_sum import local_shard
-from launcher.train.quorum.manager import broadcast_from_rank_0, max_over_ranks
+from launcher.train.gradients.shards import local_shard
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.quorum.collectives import broadcast_from_rank_0, max_over_ranks
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.micro_batches import MicroBatchLoader
 from launcher.train.step.step_sizes import StepSizes
 
 #: How long a leaving group waits for a running save if other groups continue training. It is short because the launcher
 #: may kill the group soon.
-LEAVE_TIMEOUT_SECONDS = 10.0
+EXIT_SAVE_WAIT_SECONDS = 10.0
 #: How long the last group waits for its checkpoint before it leaves the quorum. A group that restarts in the meantime
 #: waits for it and then resumes from that checkpoint. The guardian treats the wait as a hang after 30 minutes.
 LAST_GROUP_TIMEOUT_SECONDS = 1200.0
@@ -34,10 +35,11 @@ class CheckpointSchedule:
     def __init__(
         self,
         config: JobConfig,
-        model: titan.TitanModel,
+        model: ReplicaModel,
         batches: MicroBatchLoader,
         recorder: Recorder,
-        sizes: StepSizes | None = None,
+        sizes: StepSizes,
+        settings: RankSettings,
     ) -> None:
         """Create the checkpointer and its process group if checkpoints are enabled. All ranks must call this."""
         self._config = config
@@ -55,7 +57,7 @@ class CheckpointSchedule:
                 Path(path) for path in (config.model.hf_assets_path, config.checkpoint.initial_load_path) if path
             ]
             self._checkpointer = AsyncCheckpointer(
-                self._folder, config.checkpoint.keep_latest_k, model.named_state(0, 0), tokenizers
+                self._folder, config.checkpoint.keep_latest_k, model.named_state(0, 0), settings, tokenizers
             )
             self._checkpointer.record_event = recorder.record
 
@@ -97,7 +99,7 @@ class CheckpointSchedule:
                 f"{self._batches.data_location}, training.seq_len, training.global_batch_size and debug.seed. For the "
                 f"ways to continue, run `{LAUNCHER} submit --resume {path} --dry-run`"
             )
-        if self._sizes and latest is None:
+        if latest is None:
             self._sizes.forget_earlier_run()
         self.lineage = broadcast_from_rank_0(lambda: read_lineage(path)) if latest else ()
         if self._recorder.rank == 0:

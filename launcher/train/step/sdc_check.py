@@ -16,7 +16,7 @@ import torch.distributed as dist
 from launcher.common.events.event_types import ComparisonEvent
 from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
 from launcher.common.protocol.rank_settings import RankSettings
-from launcher.train.quorum.manager import StepFailedError, gather_over_groups
+from launcher.train.quorum.collectives import StepFailedError, gather_over_groups
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.injected_faults import WRONG_GRADIENTS
 from launcher.train.runtime.recorder import Recorder
@@ -35,12 +35,14 @@ class SdcCheck:
     All ranks of the group take part.
     """
 
-    def __init__(self, device: torch.device, recorder: Recorder, *, is_deterministic: bool) -> None:
+    def __init__(
+        self, device: torch.device, recorder: Recorder, settings: RankSettings, *, is_deterministic: bool
+    ) -> None:
         """Install the fault injection signal handler, and disable comparisons on a GPU unless ``is_deterministic``."""
         self._recorder = recorder
         # With nondeterministic kernels, even healthy GPUs produce different gradients.
         is_possible = is_deterministic or device.type == "cpu"
-        self._interval_steps = RankSettings.from_env().compare_every if is_possible else 0
+        self._interval_steps = settings.compare_every if is_possible else 0
         """Step interval between comparisons, or 0 to disable them. Each comparison costs one micro-batch."""
         self._latest_check = -1, -1
         """Quorum ID and ``step // _interval_steps`` of the latest comparison."""

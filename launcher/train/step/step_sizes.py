@@ -14,8 +14,8 @@ from launcher.checkpoints.on_disk import SCHEDULE_KEY, SHORTFALL_KEY
 from launcher.common.events import read_events
 from launcher.common.events.event_types import BatchEvent, ResizeEvent
 from launcher.common.protocol.rank_settings import RankSettings
-from launcher.data.batch_schedule import ELASTIC, MAX_ENTRIES, BatchSchedule
-from launcher.train.quorum.manager import gather_over_groups, max_over_ranks
+from launcher.data.batch_schedule import ELASTIC, FIXED, MAX_ENTRIES, BatchSchedule
+from launcher.train.quorum.collectives import gather_over_groups, max_over_ranks
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.background_read import BackgroundRead
 from launcher.train.runtime.recorder import Recorder
@@ -30,25 +30,51 @@ REPORT_INTERVAL_STEPS = 500
 RESIZE_CHECK_STEPS = 100
 
 
-def read_latest_resize(groups: int) -> tuple[int, int]:
+def read_latest_resize(groups: int, settings: RankSettings) -> tuple[int, int]:
     """Return the time in milliseconds and the size of the latest `launcher scale`, or else 0 and ``groups``."""
-    pattern = Path(RankSettings.from_env().command_events_pattern)  # It has no name if no launcher started this rank.
+    pattern = Path(settings.command_events_pattern)  # It has no name if no launcher started this rank.
     paths = pattern.parent.glob(pattern.name) if pattern.name else ()
     events = (event for path in paths for event in read_events(path.read_bytes()))
     resizes = [(round(1000 * event.t), int(event.replicas)) for event in events if isinstance(event, ResizeEvent)]
     return max(resizes, default=(0, groups))
 
 
+def create_step_sizes(
+    setting: str, batches: MicroBatchLoader, recorder: Recorder, groups: int, settings: RankSettings
+) -> StepSizes:
+    """Return the schedule for a value of ``training.batch_schedule``. ``groups`` is the run's initial size."""
+    return StepSizes() if setting == FIXED else VariableStepSizes(setting, batches, recorder, groups, settings)
+
+
 class StepSizes:
+    """A fixed batch, which needs no state, agreement or report. `VariableStepSizes` describes the methods."""
+
+    may_vary = False
+
+    def __init__(self) -> None:
+        self.state: dict[str, torch.Tensor] = {}
+
+    def forget_earlier_run(self) -> None: ...
+    def confirm_if_due(self, manager: StepManager, *, is_new_quorum: bool) -> None: ...
+    def start_step(self, step: int, groups: int, group: int) -> None: ...
+    def on_step_committed(self, steps: int) -> None: ...
+    def print_schedule(self) -> None: ...
+
+
+class VariableStepSizes(StepSizes):
     """Sets the size of each step in the loader, and keeps the replica groups on the same schedule."""
 
-    def __init__(self, setting: str, batches: MicroBatchLoader, recorder: Recorder, groups: int) -> None:
+    may_vary = True
+
+    def __init__(
+        self, setting: str, batches: MicroBatchLoader, recorder: Recorder, groups: int, settings: RankSettings
+    ) -> None:
         """Start with an empty schedule. ``groups`` is the run's initial size."""
         self._planned = None if setting == ELASTIC else BatchSchedule.parse(setting, batches.count)
         """The schedule to replay, or None in an elastic run."""
         self._batches = batches
         self._recorder = recorder
-        self._resizes = BackgroundRead(lambda: read_latest_resize(groups), (0, groups))
+        self._resizes = BackgroundRead(lambda: read_latest_resize(groups, settings), (0, groups))
         self._resize = 0, groups
         """The result of `read_latest_resize` on which the groups agreed."""
         self._is_reported = False
@@ -118,3 +144,6 @@ class StepSizes:
             print(f"from step {steps}, a step has {schedule.size(steps)} of {schedule.full} micro-batches", flush=True)
             if self._planned is None and schedule.is_at_capacity:
                 print("the batch schedule is full, so the batch stays fixed until the run is resumed", flush=True)
+
+    def print_schedule(self) -> None:
+        print(f"batch schedule of this run: {self.committed}", flush=True)

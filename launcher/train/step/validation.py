@@ -15,8 +15,9 @@ from launcher.common.events.event_types import ValidationEvent
 from launcher.config.config_type import JobConfig
 from launcher.data import mix
 from launcher.data.samples import TokenDataset
-from launcher.train import titan
-from launcher.train.quorum.manager import StepFailedError, sum_over_groups
+from launcher.train.metrics.metric_loggers import MetricLoggers
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.quorum.collectives import StepFailedError, sum_over_groups
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.micro_batches import find_token_files
@@ -31,9 +32,7 @@ REDUCE_EVERY_MICRO_BATCHES = 8
 class Validator:
     """Computes and reports validation losses collectively, dividing the work among all ranks of all replica groups."""
 
-    def __init__(
-        self, config: JobConfig, model: titan.TitanModel, recorder: Recorder, metrics: titan.TitanMetrics
-    ) -> None:
+    def __init__(self, config: JobConfig, model: ReplicaModel, recorder: Recorder, metrics: MetricLoggers) -> None:
         """Open the validation sets if validation is enabled. All ranks of the group must call this."""
         self._config = settings = config.validation
         self._model = model

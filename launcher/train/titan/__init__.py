@@ -3,8 +3,12 @@
 from launcher.train.titan.config import build_tokenizer, convert_to_hf, count_parameters, load_config
 from launcher.train.titan.titan_metrics import TitanMetrics
 from launcher.train.titan.titan_model import TitanModel, build_semi_sync
+from launcher.train.titan_adapter import TitanAdapter
+
+ADAPTER = TitanAdapter(load_config, TitanModel, TitanMetrics, build_tokenizer, count_parameters, convert_to_hf)
 
 __all__ = [
+    "ADAPTER",
     "TitanMetrics",
     "TitanModel",
     "build_semi_sync",

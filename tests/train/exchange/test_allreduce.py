@@ -21,7 +21,8 @@ from torch.distributed import HashStore
 from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.process_group import ProcessGroupGloo
 
-from launcher.train.exchange import allreduce, reduction_tree
+from launcher.data.step_layout import StepLayout, Subtree, plan_layout
+from launcher.train.exchange import allreduce
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.exchange.float8_blocks import pack, unpack
 from launcher.train.exchange.gloo import WatchedGlooGroup
@@ -45,22 +46,20 @@ def values(micro_batch: int, length: int) -> torch.Tensor:
     return torch.randn(length, generator=torch.Generator().manual_seed(100 * micro_batch + length))
 
 
-def subtree_sum(part: reduction_tree.Subtree, count: int, length: int, *, packs: bool = False) -> torch.Tensor:
+def subtree_sum(part: Subtree, count: int, length: int, *, packs: bool = False) -> torch.Tensor:
     """Compute the sum of a subtree recursively, as a reference."""
     first, size = part
     if size == 1:
         return pack(values(first, length)) if packs else values(first, length)
-    left = subtree_sum(reduction_tree.Subtree(first, size // 2), count, length, packs=packs)
+    left = subtree_sum(Subtree(first, size // 2), count, length, packs=packs)
     middle = first + size // 2
     if middle >= count:
         return left
-    right = subtree_sum(reduction_tree.Subtree(middle, size // 2), count, length, packs=packs)
+    right = subtree_sum(Subtree(middle, size // 2), count, length, packs=packs)
     return pack(unpack(left) + unpack(right)) if packs else left + right
 
 
-def run_steps(
-    members: Any, rank: int, kind: str, layout: reduction_tree.StepLayout
-) -> tuple[list[list[str]], list[int]]:
+def run_steps(members: Any, rank: int, kind: str, layout: StepLayout) -> tuple[list[list[str]], list[int]]:
     """Return the hashes of a group's totals, and the group's checksum, for each of `STEPS`."""
     exchange = exchange_over(kind, members)
     hashes = []
@@ -90,14 +89,14 @@ def test_allreduce_gives_all_groups_identical_sum(
     monkeypatch.setattr(allreduce, "TCP_CHUNK_BYTES", 120_000)
     monkeypatch.setattr(allreduce, "MIN_MESSAGE_BYTES", 1)
     store = HashStore()
-    layout = reduction_tree.plan_layout(count, groups)
+    layout = plan_layout(count, groups)
 
     def take_part(rank: int) -> tuple[list[list[str]], list[int]]:
         group = ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
         group._pg = group._create_pg(store, rank, groups)
         return run_steps(group, rank, kind, layout)
 
-    root = reduction_tree.Subtree(0, 1 << (count - 1).bit_length())
+    root = Subtree(0, 1 << (count - 1).bit_length())
     expected = [[weight_hash([subtree_sum(root, count, length, packs=packs)]) for length in LENGTHS] for packs in STEPS]
     with ThreadPoolExecutor(groups) as pool:
         hashes, checksums = zip(*pool.map(take_part, range(groups)), strict=True)
@@ -128,7 +127,7 @@ def test_allreduce_checksum_detects_single_flipped_bit(message: int) -> None:
 
         exchange._all_to_all = corrupt  # type: ignore[method-assign]
         total = torch.arange(40.0)
-        exchange.start_step(reduction_tree.plan_layout(2, 2), rank, [total])
+        exchange.start_step(plan_layout(2, 2), rank, [total])
         exchange.send(0, total)
         exchange.finish()
         return int(exchange.checksum)
@@ -182,7 +181,7 @@ def recording_exchange(lengths: list[int], groups: int = 2) -> tuple[RecordingGr
     group = RecordingGroup()
     exchange = exchange_over("overlapping", group)
     totals = [torch.zeros(length) for length in lengths]
-    exchange.start_step(reduction_tree.plan_layout(groups, groups), 0, totals)
+    exchange.start_step(plan_layout(groups, groups), 0, totals)
     return group, exchange, totals
 
 
@@ -259,7 +258,7 @@ class SilentGroup:
 def exchange_until_failure(pipe: Connection, store: str, rank: int, world: int, kind: str) -> None:
     members = join_gloo_group(store, rank, world)
     exchange = exchange_over(kind, SilentGroup(members) if kind == "nccl" else members)
-    layout = reduction_tree.plan_layout(world, world)
+    layout = plan_layout(world, world)
     total = torch.ones(100_000)
     pipe.send(os.getpid())
     if rank == 0:

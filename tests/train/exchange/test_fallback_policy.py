@@ -12,6 +12,7 @@ import pytest
 
 from launcher.common.hardware import infiniband
 from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.transport import CRASH_LEVELS, MAX_BACKOFF_SECONDS, Fallbacks, Transport
 from launcher.node.transport_choice import fallbacks_variable
 from launcher.train.exchange.fallback_policy import FallbackPolicy
@@ -47,7 +48,7 @@ class Run:
         self._starts += 1
         skew = 1.37 * index
         self._monkeypatch.setenv("TFT_FALLBACKS", fallbacks_variable(history or Fallbacks(), self.now))
-        self.groups[index] = str(self._starts), FallbackPolicy(TCP, lambda: self.now + skew)
+        self.groups[index] = str(self._starts), FallbackPolicy(TCP, RankSettings.from_env(), lambda: self.now + skew)
 
     def negotiate(self) -> list[Outcome]:
         barrier = threading.Barrier(len(self.groups), timeout=30)

@@ -7,14 +7,14 @@ import random
 import pytest
 import torch
 
+from launcher.data.step_layout import StepLayout, Subtree, plan_layout, subtrees_in
 from launcher.train.exchange import reduction_tree
-from launcher.train.exchange.reduction_tree import Subtree
 
 pytestmark = pytest.mark.torch
 
 
 def as_text(share: range, count: int) -> str:
-    return " ".join(f"{first}+{size}" for first, size in reduction_tree.subtrees_in(share, count))
+    return " ".join(f"{first}+{size}" for first, size in subtrees_in(share, count))
 
 
 def test_micro_batch_range_splits_into_largest_reduction_subtrees() -> None:
@@ -42,14 +42,14 @@ def test_reduction_tree_sum_is_bitwise_identical_for_any_split_of_micro_batches(
 
 def test_reduction_merge_plan_has_one_operation_per_tree_level() -> None:
     """With 512 groups, a GPU needs 9 operations for a bucket, and not 511."""
-    assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(512, 512))) == 9
-    assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(500, 500))) == 9
-    assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(64, 3))) <= 6, "parts of different sizes"
+    assert len(reduction_tree.merge_plan(plan_layout(512, 512))) == 9
+    assert len(reduction_tree.merge_plan(plan_layout(500, 500))) == 9
+    assert len(reduction_tree.merge_plan(plan_layout(64, 3))) <= 6, "parts of different sizes"
 
 
 def reduce_shares(values: torch.Tensor, shares: list[range]) -> torch.Tensor:
     """Return the sum that groups with these shares compute together."""
-    layout = reduction_tree.StepLayout(len(values), tuple(shares))
+    layout = StepLayout(len(values), tuple(shares))
     return reduction_tree.reduce_rows(
         [subtree_sum(values, part) for parts in layout.parts for part in parts], reduction_tree.merge_plan(layout)
     )
@@ -88,7 +88,7 @@ def test_num_merges_counts_subtrees_completed_by_micro_batch() -> None:
 def test_plan_layout_balances_compute_against_exchange_cost(
     count: int, groups: int, exchange: float, largest: int, parts: int
 ) -> None:
-    layout = reduction_tree.plan_layout(count, groups, exchange)
+    layout = plan_layout(count, groups, exchange)
     assert len(layout.shares) == groups
     assert [number for share in layout.shares for number in share] == [*range(count)]
     assert max(map(len, layout.shares)) == largest
@@ -98,5 +98,5 @@ def test_plan_layout_balances_compute_against_exchange_cost(
 def test_plan_layout_keeps_largest_share_of_micro_batches_close_to_even_split() -> None:
     for count in (8, 24, 60, 64, 128, 1000, 4096):
         for groups in (*range(1, 9), 100):
-            largest = max(map(len, reduction_tree.plan_layout(count, groups).shares))
+            largest = max(map(len, plan_layout(count, groups).shares))
             assert largest <= max(1.2 * count / groups, -(-count // groups))

@@ -356,13 +356,13 @@ class TestTrainer:
 
         def send() -> None:
             if peers.current_step() == 2:
-                state = sender._membership._state_for_heal()
+                state = sender._membership._heal_state.state_dict()
                 sent.update({**state, "shards": [tensor.clone() for tensor in state["shards"]]})
 
         def heal() -> None:
             if not receiver._manager.current_step():
                 healed.load_state_dict({"step": 2})
-                receiver._membership._load_healed_state(sent)
+                receiver._membership._heal_state.load_state_dict(sent)
 
         sent: dict[str, Any] = {}
         peers.on_quorum = send
@@ -380,7 +380,7 @@ class TestTrainer:
         import torch
 
         instance = group(*DILOCO, manager=Peers())
-        state = instance._membership._state_for_heal()
+        state = instance._membership._heal_state.state_dict()
         received = [tensor.clone() for tensor in state["shards"]]
         alive = [weakref.ref(tensor) for tensor in received]
         assert alive
@@ -395,7 +395,7 @@ class TestTrainer:
             "empty_cache",
             lambda: remaining.append(sum(reference() is not None for reference in alive)),
         )
-        instance._membership._load_healed_state(state)
+        instance._membership._heal_state.load_state_dict(state)
         assert remaining == [0]
 
     def test_local_sgd_group_with_older_checkpoint_heals_from_group_with_newer(
@@ -412,7 +412,7 @@ class TestTrainer:
         assert behind.current_step() == 1
         assert ahead.current_step() == 2
 
-        late._membership._load_healed_state(instance._membership._state_for_heal())
+        late._membership._heal_state.load_state_dict(instance._membership._heal_state.state_dict())
         assert late._manager.current_step() == 3, "the healed group should continue at the other group's step"
 
 

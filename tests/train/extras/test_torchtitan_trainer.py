@@ -17,9 +17,9 @@ pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mar
 @pytest.fixture
 def titan_trainer(trainer: Callable[..., Any]) -> Callable[..., Any]:
     """Provide a function that creates a trainer whose steps are computed by torchtitan's own trainer."""
-    from launcher.train.trainer import skip_compile_on_cpu, stub_unused_packages
+    from launcher.train.runtime.import_patches import skip_compile_on_cpu, stub_unused_packages
 
-    with stub_unused_packages(), skip_compile_on_cpu():
+    with stub_unused_packages(), skip_compile_on_cpu("cpu"):
         from launcher.train.extras.torchtitan_trainer import TorchtitanTrainer
 
     return lambda *flags, **kwargs: trainer(*flags, kind=TorchtitanTrainer, **kwargs)

@@ -10,9 +10,8 @@ import torch
 from torch import nn
 
 from launcher.common.protocol.exit_causes import RankExit
-from launcher.data.step_layout import num_host_sums
+from launcher.data.step_layout import StepLayout, num_host_sums, plan_layout
 from launcher.train.exchange import reduction_tree
-from launcher.train.exchange.reduction_tree import StepLayout
 from launcher.train.gradients import gradient_sum
 from launcher.train.gradients.gradient_sum import GradientSum
 
@@ -116,7 +115,7 @@ def test_gradient_sum_is_identical_for_any_split_of_micro_batches_among_groups(c
     for shares in ([range(middle), range(middle, count)], [range(count), range(count, count)]):
         assert sum_gradients(data, shares).equal(alone)
     for groups in (2, 3, 5):
-        assert sum_gradients(data, reduction_tree.plan_layout(count, groups).shares).equal(alone)
+        assert sum_gradients(data, plan_layout(count, groups).shares).equal(alone)
 
 
 @pytest.mark.parametrize("dtype", [EXACT, ROUNDED, EIGHT_BITS])
@@ -128,7 +127,7 @@ def test_sums_sized_for_eight_groups_give_the_same_gradient_after_any_number_of_
     assert len(groups[0].sums._buckets[0].device_sums) == device_sums
     expected = sum_gradients(data, [range(count)], dtype)
     for left in (8, 7, 3, 2, 1):
-        assert sum_in_groups(groups[:left], data, reduction_tree.plan_layout(count, left).shares).equal(expected)
+        assert sum_in_groups(groups[:left], data, plan_layout(count, left).shares).equal(expected)
     assert len(groups[0].sums._buckets[0].host_sums) == num_host_sums(count, 8)
 
 
@@ -139,7 +138,7 @@ def test_rounded_gradient_sum_is_independent_of_group_count(dtype: torch.dtype, 
         data = random_gradients(count)
         alone = sum_gradients(data, [range(count)], dtype)
         for groups in (2, 3, 4, 5, 8):
-            assert sum_gradients(data, reduction_tree.plan_layout(count, groups).shares, dtype).equal(alone)
+            assert sum_gradients(data, plan_layout(count, groups).shares, dtype).equal(alone)
         error = (alone - data.sum(0)).norm() / data.sum(0).norm()
         assert 0 < error < max_error
 
@@ -149,7 +148,7 @@ def test_gradient_tensors_are_reused_across_steps() -> None:
     group = Group(2)
     gradients_by_step = []
     for size in (1, 2):
-        group.compute(reduction_tree.plan_layout(2, 1), 0, torch.full((2, 3, 100), float(size)))
+        group.compute(plan_layout(2, 1), 0, torch.full((2, 3, 100), float(size)))
         group.sums.assign_gradients()
         gradients_by_step.append([weight.grad for weight in group.weights])
         assert [float(weight.grad[0]) for weight in group.weights if weight.grad is not None] == [2 * size] * 3
@@ -174,7 +173,7 @@ def test_partial_gradient_sum_is_sent_during_backward_pass_of_its_last_micro_bat
 @pytest.mark.parametrize("dtype", [EXACT, EIGHT_BITS])
 @pytest.mark.parametrize("bad", [float("inf"), float("nan"), 3e38])
 def test_non_finite_gradient_sum_is_detected(bad: float, dtype: torch.dtype) -> None:
-    group, data, alone = Group(6, dtype), torch.ones(6, 3, 100), reduction_tree.plan_layout(6, 1)
+    group, data, alone = Group(6, dtype), torch.ones(6, 3, 100), plan_layout(6, 1)
     data[1:3, 1, 7] = bad
     group.compute(alone, 0, data)
     assert group.sums.is_infinite
@@ -185,8 +184,8 @@ def test_non_finite_gradient_sum_is_detected(bad: float, dtype: torch.dtype) -> 
 def test_missing_gradient_counts_as_zero_in_sum_and_frozen_parameter_gets_no_gradient() -> None:
     """One parameter is frozen, and another is unused in some micro-batches."""
     group = Group(2)
-    group.compute(reduction_tree.plan_layout(2, 1), 0, torch.ones(2, 3, 100))
-    group.sums.start_step(reduction_tree.plan_layout(2, 1), 0)
+    group.compute(plan_layout(2, 1), 0, torch.ones(2, 3, 100))
+    group.sums.start_step(plan_layout(2, 1), 0)
     for number in range(2):
         group.sums.start_micro_batch(number)
         (group.weights[0] + number * group.weights[1] + group.weights[2]).sum().backward()
@@ -194,7 +193,7 @@ def test_missing_gradient_counts_as_zero_in_sum_and_frozen_parameter_gets_no_gra
     group.sums.finish()
     assert [float(row[0]) for row in group.gradient()] == [2, 1, 2]
 
-    group.sums.start_step(reduction_tree.plan_layout(2, 1), 0)
+    group.sums.start_step(plan_layout(2, 1), 0)
     for number in range(2):
         group.sums.start_micro_batch(number)
         (group.weights[0] + group.weights[2]).sum().backward()
@@ -206,7 +205,7 @@ def test_missing_gradient_counts_as_zero_in_sum_and_frozen_parameter_gets_no_gra
 def test_second_gradient_of_weight_in_one_micro_batch_exits_rank() -> None:
     """The sum would contain only one gradient. All groups would lose the same one, so no comparison would detect it."""
     group = Group(2)
-    group.sums.start_step(reduction_tree.plan_layout(2, 1), 0)
+    group.sums.start_step(plan_layout(2, 1), 0)
     for number in range(2):
         group.sums.start_micro_batch(number)
         torch.stack(group.weights).sum().backward()
@@ -215,7 +214,7 @@ def test_second_gradient_of_weight_in_one_micro_batch_exits_rank() -> None:
 
 
 def test_nan_in_float8_exchange_does_not_affect_gradients_of_repeated_step() -> None:
-    groups, layout = [Group(2, EIGHT_BITS), Group(2, EIGHT_BITS)], reduction_tree.plan_layout(2, 2)
+    groups, layout = [Group(2, EIGHT_BITS), Group(2, EIGHT_BITS)], plan_layout(2, 2)
     data = random_gradients(2)
     with_nan = data.clone()
     with_nan[:, 1, 99] = float("nan")  # This element shares its block with the padding.

@@ -14,8 +14,8 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from launcher.train.gradients import prepared_update
-from launcher.train.gradients.gradient_sum import local_shard
 from launcher.train.gradients.prepared_update import PreparedUpdate, can_prepare
+from launcher.train.gradients.shards import local_shard
 
 pytestmark = pytest.mark.torch
 

@@ -415,12 +415,12 @@ def joiner(one_rank: None, trainer: Callable[..., Any], make_local_transport: Ca
 
 
 def shards(membership: Any) -> list[torch.Tensor]:
-    return [shard.detach() for shard in membership._state_for_heal()["shards"]]
+    return [shard.detach() for shard in membership._heal_state.state_dict()["shards"]]
 
 
 def offer(joiner: Any, sender: HealTransport) -> list[torch.Tensor]:
     offered = [torch.full_like(shard, 3) for shard in shards(joiner)]
-    sender.send_checkpoint([1], 5, {**joiner._state_for_heal(), "shards": offered}, TORCHFT_TIMEOUT)
+    sender.send_checkpoint([1], 5, {**joiner._heal_state.state_dict(), "shards": offered}, TORCHFT_TIMEOUT)
     return offered
 
 
@@ -431,7 +431,7 @@ def test_heal_writes_directly_into_joiners_existing_tensors(
     offered = offer(joiner, sender)
     received = receive(joiner._heal_transport, sender, 5)
     assert [each.data_ptr() for each in received["shards"]] == [each.data_ptr() for each in shards(joiner)]
-    joiner._load_healed_state(received)
+    joiner._heal_state.load_state_dict(received)
     assert all(map(torch.equal, shards(joiner), offered))
 
 
@@ -471,6 +471,6 @@ def test_group_with_partially_healed_state_neither_trains_nor_saves_until_heal_s
     joiner._is_cut_off = True
     assert joiner.decide_departure().name == "LEAVES"
 
-    joiner._load_healed_state(receive(joiner._heal_transport, sender, 5))
+    joiner._heal_state.load_state_dict(receive(joiner._heal_transport, sender, 5))
     joiner._require_all_healed()
     assert all(map(torch.equal, shards(joiner), offered))

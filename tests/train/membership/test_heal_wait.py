@@ -21,13 +21,16 @@ from torch.distributed import TCPStore
 
 from launcher.common.events import Event, append_events
 from launcher.common.protocol.exit_causes import RankExit
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.membership import heal_transport, heal_wait
 from launcher.train.membership.heal_backoff import HealStreak
 from launcher.train.membership.heal_transport import HealTransport
 from launcher.train.membership.heal_wait import HealWaiter
+from launcher.train.quorum import collectives
 from launcher.train.quorum import manager as quorum
-from launcher.train.quorum.manager import StepFailedError, TrainerManager
+from launcher.train.quorum.collectives import StepFailedError
+from launcher.train.quorum.manager import TrainerManager
 from launcher.train.runtime.recorder import Recorder
 from tests.support.quorum import ONLY_RANK, lighthouse
 
@@ -46,7 +49,7 @@ class Group:
         self.stop_request: Any = SimpleNamespace(is_set=False)
         self._path = folder / f"{number}.jsonl"
         self._recorder = Recorder(str(self._path), replica=number, rank=0, attempt=1)
-        self.waiter = HealWaiter(self._recorder, self.stop_request, lambda: TIMEOUT)
+        self.waiter = HealWaiter(self._recorder, self.stop_request, RankSettings.from_env(), lambda: TIMEOUT)
         self.gloo, self.transport = WatchedGlooGroup(timedelta(seconds=30)), HealTransport("127.0.0.1")
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self.manager = TrainerManager(
@@ -67,7 +70,7 @@ class Group:
         """Join the quorum, and return the result of the handshake or the error."""
         try:
             self.manager.start_quorum()
-            quorum.run_or_fail_step(self.manager, lambda: None)
+            collectives.run_or_fail_step(self.manager, lambda: None)
             return self.waiter.exchange_handshake(self.manager, self.gloo, torch.tensor([1, 0, 0, 9, -9])).tolist()
         except (StepFailedError, RankExit) as error:
             self.transport.disallow_checkpoint()
@@ -82,7 +85,7 @@ class Group:
 @pytest.fixture(autouse=True)
 def _one_rank_per_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the collectives within a group, because the groups are threads that would share a process group."""
-    for module in (quorum, heal_wait):
+    for module in (quorum, collectives, heal_wait):
         monkeypatch.setattr(module, "max_over_ranks", lambda *values: [*map(int, values)])
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(quorum, "POLL_INTERVAL_SECONDS", 0.05)
@@ -174,7 +177,9 @@ def restarted_waiter(folder: Path, monkeypatch: pytest.MonkeyPatch, seconds: flo
     append_events(folder / "events", Event(t=time.time(), kind="healing", replica=1, fields=fields))
     monkeypatch.setenv("TFT_EVENTS", str(folder / "events"))
     stop_request: Any = SimpleNamespace(is_set=must_leave)
-    return HealWaiter(Recorder(None, replica=1, rank=0, attempt=2), stop_request, lambda: TIMEOUT)
+    return HealWaiter(
+        Recorder(None, replica=1, rank=0, attempt=2), stop_request, RankSettings.from_env(), lambda: TIMEOUT
+    )
 
 
 @pytest.mark.usefixtures("groups")

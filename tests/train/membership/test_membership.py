@@ -29,7 +29,7 @@ def test_group_with_different_settings_exits_while_others_continue(trainer: Make
     with pytest.raises(SystemExit, match="another one have different training data, settings"):
         new._confirm_quorum()
     with pytest.raises(SystemExit, match="another one have different training data, settings"):
-        new._load_healed_state(old._state_for_heal())
+        new._heal_state.load_state_dict(old._heal_state.state_dict())
     others.settings = [old._settings_digest]
     assert old._confirm_quorum()
 
@@ -49,7 +49,7 @@ def test_group_with_different_gpu_type_exits(trainer: Make, monkeypatch: pytest.
 
 
 def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
-    from launcher.train.quorum.manager import StepFailedError
+    from launcher.train.quorum.collectives import StepFailedError
 
     others = FakePeers()
     others.are_lost = True
@@ -162,7 +162,7 @@ def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_da
 def test_leaving_group_counts_as_last_only_if_vote_succeeds_and_all_groups_leave(
     trainer: Make, others: int, error: Exception | None, all_leave: bool
 ) -> None:
-    from launcher.train.membership.membership import Departure
+    from launcher.train.membership.departure import Departure
     from launcher.train.quorum.step_messages import StepRequests
 
     class TwoGroups(FakeManager):
@@ -180,7 +180,7 @@ def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_i
     trainer: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a quorum, the groups cannot agree on which of them saves."""
-    from launcher.train.membership.membership import Departure
+    from launcher.train.membership.departure import Departure
     from launcher.train.quorum.step_messages import StepRequests
 
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(3))
@@ -199,7 +199,7 @@ def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_i
 
 def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: Make) -> None:
     """The lighthouse is down, and a step has failed."""
-    from launcher.train.membership.membership import Departure
+    from launcher.train.membership.departure import Departure
     from launcher.train.quorum.manager import NoQuorumError
 
     class NoQuorumManager(FakeManager):
@@ -215,7 +215,7 @@ def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: M
 
 def test_group_that_starts_after_run_finished_leaves(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, the group could load a checkpoint and repeat the last steps alone."""
-    from launcher.train.membership.membership import Departure
+    from launcher.train.membership.departure import Departure
 
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(1, step=500))
     assert membership.decide_departure() is Departure.STAYS
@@ -224,7 +224,7 @@ def test_group_that_starts_after_run_finished_leaves(trainer: Make, monkeypatch:
 
 
 def test_group_that_dropped_out_leaves_if_the_run_has_finished(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    from launcher.train.membership.membership import Departure
+    from launcher.train.membership.departure import Departure
 
     monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda: True)
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(3, step=500))

@@ -247,7 +247,9 @@ def test_gpu_oom_during_training_step_gives_advice(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(Trainer, "__init__", lambda *details: None)
     monkeypatch.setattr(Trainer, "run", run)
     monkeypatch.setattr(Recorder, "attach_to_torchft", lambda self: None)  # Other tests attach their own recorders.
-    monkeypatch.setattr(trainer, "load_torchtitan", lambda: None)
+    from launcher.train.titan import ADAPTER
+
+    monkeypatch.setattr(trainer, "load_torchtitan", lambda settings: ADAPTER)
 
     monkeypatch.setattr("sys.argv", ["trainer", f"--job.config_file={CONFIG}"])
     monkeypatch.setenv("TFT_DEVICE", "cpu")

@@ -23,13 +23,8 @@ from launcher.common.system import wait_until
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.membership.heal_transport import HealTransport
 from launcher.train.quorum import manager as quorum
-from launcher.train.quorum.manager import (
-    FailFastManager,
-    LighthouseWatcher,
-    TrainerManager,
-    commit,
-    read_lighthouse_status,
-)
+from launcher.train.quorum.collectives import commit
+from launcher.train.quorum.manager import FailFastManager, LighthouseWatcher, TrainerManager, read_lighthouse_status
 from launcher.train.quorum.step_messages import IntraGroupMessage, StepRequests
 from tests.support.quorum import ONLY_RANK, lighthouse
 
@@ -70,7 +65,7 @@ def single_rank_manager(address: str, **kwargs: Any) -> Iterator[TrainerManager]
 def test_leaving_group_stops_waiting_for_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """The group has state to save, and its process exits only when no thread is waiting."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(quorum, "LEAVE_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(quorum, "LAST_QUORUM_WAIT_SECONDS", 0.0)
     with lighthouse(min_replicas=2) as address, single_rank_manager(address, must_leave=lambda: True) as manager:
         with pytest.raises(quorum.NoQuorumError):
             manager.start_quorum()

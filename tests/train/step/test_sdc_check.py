@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.rank_settings import RankSettings
 from tests.support.quorum import FakeManager
 from tests.support.short_training import flushing_recorder
 
@@ -51,7 +52,12 @@ def sdc_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
 
     monkeypatch.setenv("TFT_COMPARE_EVERY", "4")
     before = signal.getsignal(WRONG_GRADIENTS)
-    yield SdcCheck(torch.device("cpu"), flushing_recorder(tmp_path / "events.jsonl", replica=1), is_deterministic=False)
+    yield SdcCheck(
+        torch.device("cpu"),
+        flushing_recorder(tmp_path / "events.jsonl", replica=1),
+        RankSettings.from_env(),
+        is_deterministic=False,
+    )
     signal.signal(WRONG_GRADIENTS, before)
 
 
@@ -66,7 +72,7 @@ def test_sdc_check_runs_at_interval_and_in_new_quorum(sdc_check: Any) -> None:
 
 
 def test_sdc_mismatch_fails_step_of_majority_and_makes_outvoted_group_exit(sdc_check: Any) -> None:
-    from launcher.train.quorum.manager import StepFailedError
+    from launcher.train.quorum.collectives import StepFailedError
     from launcher.train.runtime.injected_faults import WRONG_GRADIENTS
 
     manager = ThreeGroups(lambda: CORRECT_DIGEST, lambda: CORRECT_DIGEST + 1)
@@ -108,7 +114,7 @@ def test_sdc_check_clears_suspect_that_changed_node_once_its_gradients_match(sdc
 
 
 def test_sdc_check_is_retried_after_connection_error(sdc_check: Any) -> None:
-    from launcher.train.quorum.manager import StepFailedError
+    from launcher.train.quorum.collectives import StepFailedError
 
     manager = ThreeGroups()
     manager.error = OSError("no route")
@@ -126,7 +132,7 @@ def test_sdc_check_on_gpu_is_enabled_only_in_deterministic_mode(sdc_check: Any) 
 
     device, recorder = torch.device("cuda"), sdc_check._recorder
     intervals = [
-        SdcCheck(device, recorder, is_deterministic=is_deterministic)._interval_steps
+        SdcCheck(device, recorder, RankSettings.from_env(), is_deterministic=is_deterministic)._interval_steps
         for is_deterministic in (False, True)
     ]
     assert intervals == [0, 4]

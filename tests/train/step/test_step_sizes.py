@@ -16,6 +16,7 @@ from launcher.cli.step_samples import _sample_positions
 from launcher.common.errors import UsageError
 from launcher.common.events import read_events
 from launcher.common.events.event_types import ResizeEvent
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.samples import TokenDataset
 from launcher.jobs.runs import record_user_event
 from launcher.monitor.watcher import load_run_state
@@ -45,7 +46,12 @@ def start(run: Submitted) -> Any:
     from launcher.train.loop import Trainer
 
     flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
-    return Trainer(titan.load_config(flags), flushing_recorder(run.run.events(0).absolute()))
+    return Trainer(
+        titan.load_config(flags),
+        flushing_recorder(run.run.events(0).absolute()),
+        titan.ADAPTER,
+        RankSettings.from_env(),
+    )
 
 
 def train(run: Submitted) -> dict[int, tuple[str, float]]:
@@ -200,7 +206,7 @@ def test_resize_event_reader_returns_last_known_size_while_file_system_stalls(mo
     monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.command_events_pattern))
     monkeypatch.setattr("launcher.train.runtime.background_read.READ_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(step_sizes, "read_events", lambda data: recovered.wait(60) and read_events(data))
-    reader = BackgroundRead(lambda: step_sizes.read_latest_resize(8), (0, 8))
+    reader = BackgroundRead(lambda: step_sizes.read_latest_resize(8, RankSettings.from_env()), (0, 8))
     assert reader.refresh() == reader.refresh() == (0, 8)
     recovered.set()
     reader._thread.join(60)

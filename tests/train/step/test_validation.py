@@ -113,7 +113,7 @@ def test_validation_reuses_computed_losses_after_group_is_lost(
 ) -> None:
     make_validator().run_if_due(Groups([], 0, 1), 2)
     alone = take_losses(tmp_path)
-    from launcher.train.quorum.manager import StepFailedError
+    from launcher.train.quorum.collectives import StepFailedError
 
     validator, computed = make_validator(), []
     original = validator._evaluate_micro_batch

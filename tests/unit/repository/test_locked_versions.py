@@ -37,7 +37,7 @@ def test_lighthouse_torchft_requirement_matches_pyproject() -> None:
 
 
 def test_upstream_still_has_slow_imports_that_trainer_works_around() -> None:
-    """If this fails, remove `stub_unused_packages` or `without_compiler` from launcher/train/trainer.py."""
+    """If this fails, remove `stub_unused_packages` or `skip_compile_on_cpu` from train/runtime/import_patches.py."""
     for package, file, text in (
         ("torchtitan", "hf_datasets/text_datasets.py", "from datasets import"),
         ("torchtitan", "models/attention.py", "ClassVar[Callable] = torch.compile("),

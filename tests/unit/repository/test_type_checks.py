@@ -23,7 +23,7 @@ MISTAKES = {
     "model method": Mistake("train/loop.py", "self._model.discard_update()", "self._model.drop_update()"),
     "reducer method": Mistake("train/loop.py", "self._gradients.assign_gradients()", "self._gradients.assign()"),
     "config field": Mistake("train/loop.py", "self._config.training.steps", "self._config.training.max_steps"),
-    "rank setting read": Mistake("train/loop.py", "RankSettings.from_env().sums", "RankSettings.from_env().sum"),
+    "rank setting read": Mistake("train/loop.py", "settings.sums", "settings.sum"),
     "rank setting written": Mistake("node/launch_spec.py", "(log_dir=self.folder)", "(log_folder=self.folder)"),
     "hook configuration key": Mistake("extras/hooks/made_files.py", 'env["TFT_RANKS"]', 'env["TFT_RANK"]'),
     "event field": Mistake("train/loop.py", "LeaveEvent(step=step)", "LeaveEvent(steps=step)"),

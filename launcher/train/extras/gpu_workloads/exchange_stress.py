@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL, reconfigure_with_store
 
-from launcher.train.exchange import nccl, reduction_tree
+from launcher.data.step_layout import plan_layout
+from launcher.train.exchange import nccl
 from launcher.train.exchange.allreduce import NCCL_CHUNK_NUMEL, TreeAllReduce
 from launcher.train.extras.gpu_workloads.workload_types import StressPlan, StressResult
 
@@ -145,7 +146,7 @@ class StressRank:
                 raise error
             return
 
-        self._tree.start_step(reduction_tree.plan_layout(GROUPS, GROUPS), self._group_index, self.totals)
+        self._tree.start_step(plan_layout(GROUPS, GROUPS), self._group_index, self.totals)
         for bucket, total in enumerate(self.totals):
             self._compute_layer()
             self._tree.send(bucket, total.fill_(bucket + self._group_index))

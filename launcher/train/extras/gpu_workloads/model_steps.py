@@ -15,8 +15,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
+from launcher.data.step_layout import plan_layout
 from launcher.train import titan
-from launcher.train.exchange import reduction_tree
 from launcher.train.extras.gpu_workloads.workload_types import GradientResult, MemoryResult, StepResult
 from launcher.train.gradients.gradient_sum import GradientSum
 from launcher.train.gradients.weight_hash import weight_hash
@@ -38,7 +38,7 @@ def measure_memory(flags: Sequence[str], ranks: int, micro_batches: int) -> Memo
         sums = GradientSum(model.parameters(), micro_batches, exchange=None)  # type: ignore[arg-type]
         samples = torch.randint(model.model_args.vocab_size, (config.training.local_batch_size, length + 1))
         for _ in range(2):
-            sums.start_step(reduction_tree.plan_layout(micro_batches, 1), 0)
+            sums.start_step(plan_layout(micro_batches, 1), 0)
             start = time.perf_counter()
             for index in range(micro_batches):
                 sums.start_micro_batch(index)

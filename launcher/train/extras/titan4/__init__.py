@@ -8,5 +8,16 @@ from launcher.train.extras.titan4.hf_weights import convert_to_hf
 from launcher.train.extras.titan4.recipe_metrics import TitanMetrics
 from launcher.train.extras.titan4.recipe_model import TitanModel
 from launcher.train.extras.titan4.recipe_settings import build_tokenizer, count_parameters, load_config
+from launcher.train.titan_adapter import TitanAdapter
 
-__all__ = ["TitanMetrics", "TitanModel", "build_tokenizer", "convert_to_hf", "count_parameters", "load_config"]
+ADAPTER = TitanAdapter(load_config, TitanModel, TitanMetrics, build_tokenizer, count_parameters, convert_to_hf)
+
+__all__ = [
+    "ADAPTER",
+    "TitanMetrics",
+    "TitanModel",
+    "build_tokenizer",
+    "convert_to_hf",
+    "count_parameters",
+    "load_config",
+]

@@ -26,8 +26,8 @@ from launcher.config import titan_config
 from launcher.config.config_type import JobConfig
 from launcher.config.recipes import titan4_version
 from launcher.train.extras.titan4 import fields
-from launcher.train.membership.rank_signature import note_user_module, note_version
 from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
+from launcher.train.runtime.rank_signature import note_user_module, note_version
 
 #: The ``sys.path`` entry that contains torchtitan 0.4.
 TORCHTITAN_DIR = str(Path(torchtitan.__file__).parents[1])

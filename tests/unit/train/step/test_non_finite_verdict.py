@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from launcher.data.step_layout import plan_layout
-from launcher.train.step.non_finite_verdict import Action, RetryState, TryResult, Verdict
+from launcher.train.step.non_finite_verdict import Action, RetryState, RetryVerdict, TryResult
 
 #: Returns True if the replica group gets a non-finite gradient for the micro-batch.
 Fault = Callable[[int, int], bool]
-FAILED, COMMIT, ROTATE = None, Verdict(Action.COMMIT), Verdict(Action.ROTATE)
+FAILED, COMMIT, ROTATE = None, RetryVerdict(Action.COMMIT), RetryVerdict(Action.ROTATE)
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Run:
         self.groups |= {replica: RetryState(replica, self.max_skipped) for replica in replicas}
         return self
 
-    def try_step(self, fault: Fault, disconnected: Collection[int] = ()) -> Verdict | None:
+    def try_step(self, fault: Fault, disconnected: Collection[int] = ()) -> RetryVerdict | None:
         """Run one try and return its verdict, or FAILED if it is a first try with a non-finite sum.
 
         The groups in ``disconnected`` do not receive the results. At least one group must receive them.
@@ -63,12 +63,12 @@ class Run:
         for state in informed.values():
             if any(is_non_finite):
                 state.record_failure(step)
-            if verdict == Verdict(Action.SKIP):
+            if verdict == RetryVerdict(Action.SKIP):
                 state.record_skip(step)
-        self.step += verdict in (COMMIT, Verdict(Action.SKIP))
+        self.step += verdict in (COMMIT, RetryVerdict(Action.SKIP))
         return verdict
 
-    def tries(self, count: int, fault: Fault) -> list[Verdict | None]:
+    def tries(self, count: int, fault: Fault) -> list[RetryVerdict | None]:
         return [self.try_step(fault) for _ in range(count)]
 
 
@@ -86,7 +86,7 @@ def test_group_whose_gpu_computes_non_finite_gradients_moves_to_another_node_aft
 ) -> None:
     for faulty, share in enumerate(plan_layout(micro_batches, groups).shares):
         run = Run(micro_batches).join(*range(groups))
-        expected = [FAILED, ROTATE, Verdict(Action.MOVE, faulty)] if share else [COMMIT] * 3
+        expected = [FAILED, ROTATE, RetryVerdict(Action.MOVE, faulty)] if share else [COMMIT] * 3
         assert run.tries(3, bad_gpus(faulty)) == expected
 
 
@@ -96,13 +96,13 @@ def test_non_finite_step_from_bad_data_moves_no_group_and_is_skipped_up_to_the_l
 ) -> None:
     for number in range(micro_batches):
         run = Run(micro_batches, max_skipped=1).join(*range(groups))
-        expected = [FAILED, ROTATE, Verdict(Action.SKIP), FAILED, ROTATE, Verdict(Action.STOP)]
+        expected = [FAILED, ROTATE, RetryVerdict(Action.SKIP), FAILED, ROTATE, RetryVerdict(Action.STOP)]
         assert run.tries(6, bad_data(number)) == expected
 
 
 @pytest.mark.parametrize("groups", [1, 3])
 def test_run_stops_after_one_retry_if_every_micro_batch_has_non_finite_gradients(groups: int) -> None:
-    assert Run(3).join(*range(groups)).tries(2, bad_data(0, 1, 2)) == [FAILED, Verdict(Action.STOP)]
+    assert Run(3).join(*range(groups)).tries(2, bad_data(0, 1, 2)) == [FAILED, RetryVerdict(Action.STOP)]
 
 
 def test_transient_non_finite_gradient_costs_one_retry_of_the_step() -> None:
@@ -112,7 +112,7 @@ def test_transient_non_finite_gradient_costs_one_retry_of_the_step() -> None:
 
 def test_non_finite_retries_find_faulty_group_in_a_step_that_also_has_bad_data() -> None:
     run = Run(3).join(0, 1, 2)
-    assert run.tries(3, lambda replica, number: replica == 2 or number == 0)[-1] == Verdict(Action.MOVE, 2)
+    assert run.tries(3, lambda replica, number: replica == 2 or number == 0)[-1] == RetryVerdict(Action.MOVE, 2)
 
 
 @pytest.mark.parametrize("change", ["join", "leave", "restart"])
@@ -123,14 +123,14 @@ def test_membership_change_makes_groups_swap_micro_batches_again_before_faulty_g
         del run.groups[2]
     else:
         run.join(3 if change == "join" else 2)
-    assert run.tries(2, bad_gpus(0)) == [ROTATE, Verdict(Action.MOVE, 0)]
+    assert run.tries(2, bad_gpus(0)) == [ROTATE, RetryVerdict(Action.MOVE, 0)]
 
 
 def test_non_finite_sum_of_finite_gradients_stops_run_or_moves_group_whose_sum_differs() -> None:
     state = RetryState(0, max_skipped=0)
     state.assign_shares([range(1), range(1, 2)])
-    assert state.decide(0, 0, [TryResult(0, 1), TryResult(0, 1)]) == Verdict(Action.STOP)
-    assert state.decide(0, 0, [TryResult(0, 0), TryResult(0, 1)]) == Verdict(Action.MOVE, 1)
+    assert state.decide(0, 0, [TryResult(0, 1), TryResult(0, 1)]) == RetryVerdict(Action.STOP)
+    assert state.decide(0, 0, [TryResult(0, 0), TryResult(0, 1)]) == RetryVerdict(Action.MOVE, 1)
 
 
 def test_groups_adopt_the_latest_non_finite_failure_and_skipped_step_count_from_their_peers() -> None:

@@ -89,7 +89,7 @@ def trainer_signature(config: JobConfig, data: int, sums: str, gpu: str, protoco
     }
 
 
-def require_run_signature(own: Signature, advice: Callable[[str], str]) -> None:
+def require_run_signature(own: Signature, advice: Callable[[str], str], settings: RankSettings) -> None:
     """Raise RankExit if ``own`` differs from the run's signature, which the run's first rank stores.
 
     A group that differs only in its GPUs moves to another node. Any other difference is fatal.
@@ -97,7 +97,6 @@ def require_run_signature(own: Signature, advice: Callable[[str], str]) -> None:
     Args:
         advice: Takes the run's name, and returns how to continue the training with the changes.
     """
-    settings = RankSettings.from_env()
     if not settings.signature_file:
         return
     differences = signature.compare_with_run(

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from launcher.common.protocol.exit_causes import Cause, RankExit
-from launcher.common.protocol.rank_settings import rank_variables
+from launcher.common.protocol.rank_settings import RankSettings, rank_variables
 from launcher.common.protocol.signature import hash_value, resume_advice
-from launcher.train.membership import rank_signature
-from launcher.train.membership.rank_signature import GPU_PART, require_run_signature
+from launcher.train.runtime import rank_signature
+from launcher.train.runtime.rank_signature import GPU_PART, require_run_signature
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,10 @@ def test_other_gpus_move_a_group_and_other_code_stops_it(
     for name, value in rank_variables(signature_file=str(tmp_path / "s.json"), num_groups=2, run_name="tft-5").items():
         monkeypatch.setenv(name, value)
     first = {**rank_signature.code_signature(), GPU_PART: "H100"}
-    require_run_signature(first, resume_advice)
+    require_run_signature(first, resume_advice, RankSettings.from_env())
 
     with pytest.raises(RankExit, match=text) as error:
-        require_run_signature(first | changes, resume_advice)
+        require_run_signature(first | changes, resume_advice, RankSettings.from_env())
     assert error.value.exit_info.cause is cause
 
 

@@ -1,0 +1,75 @@
+"""Select the device type, and check that torch supports the driver and the GPU."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import torch
+
+from launcher.common.hardware.nvml import DriverError, DriverTimeoutError, query_driver
+from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
+
+
+def select_device(kind: str) -> None:
+    """Hide all GPUs if ``kind`` is "cpu". Otherwise, exit unless CUDA is usable.
+
+    torch, torchft and scripts use any GPU that they can see. Conversely, a GPU job must not silently train on CPU.
+    """
+    if kind == "cpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        return
+    require_driver(torch.version.cuda)
+    if not torch.cuda.is_available():
+        sys.exit(
+            "error: no CUDA device is visible on this node; check the driver, GRES and CUDA_VISIBLE_DEVICES, "
+            "or set TFT_DEVICE=cpu to train on CPU"
+        )
+
+
+def require_driver(cuda_version: str | None) -> None:
+    """Raise `RankExit` if the driver hangs or its CUDA major version is too old for torch. NVML errors skip the check.
+
+    ``cuda_version`` is the CUDA version for which torch was built, or None if it needs no NVIDIA driver.
+    """
+    if cuda_version is None:
+        return
+    try:
+        installed = query_driver(lambda nvml: nvml.nvmlSystemGetCudaDriverVersion_v2())
+    except DriverTimeoutError as error:  # torch's own queries would block without a timeout.
+        raise RankExit(format_reason(Cause.UNFIT_NODE, str(error)), Cause.UNFIT_NODE) from None
+    except DriverError:  # The health check reports NVML errors.
+        return
+    if installed // 1000 < int(cuda_version.partition(".")[0]):
+        raise RankExit(
+            f"error: this node's NVIDIA driver supports CUDA {installed // 1000}.{installed % 1000 // 10}, but "
+            f"torch requires {cuda_version}; run `make setup TORCH_CUDA=cu126` and resubmit "
+            "(docs/getting-started/installation.md, GPUs)",
+            Cause.ENVIRONMENT,
+        )
+
+
+def require_supported_gpu(gpu: int) -> None:
+    """Exit if torch was not built for this GPU, as with a CUDA 12.6 build on a B200.
+
+    torch itself only warns, and later fails with an error that looks transient.
+    """
+    major, minor = torch.cuda.get_device_capability(gpu)
+
+    def supports(arch: str) -> bool:
+        """Return True if this GPU can run the binary or PTX code built for ``arch``, and always for an AMD target.
+
+        An NVIDIA GPU runs binaries up to its version within the same major version, and can compile the PTX ("compute")
+        of any version up to its own. AMD targets start with "gfx".
+        """
+        prefix, _, version = arch.partition("_")
+        built_for = int(version.rstrip("af") or "0")
+        return prefix.startswith("gfx") or (
+            built_for <= 10 * major + minor and (prefix == "compute" or built_for // 10 == major)
+        )
+
+    if not any(map(supports, torch.cuda.get_arch_list())):
+        sys.exit(
+            f"error: this build of torch does not support {torch.cuda.get_device_name(gpu)}; install one that does "
+            "(docs/getting-started/installation.md, GPUs)"
+        )
