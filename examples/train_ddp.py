@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, ProcessGroupNCCL
 
-from launcher.train import telemetry  # reports to the monitor; remove it to run without the launcher
+from launcher.train import telemetry  # reports to the monitor; remove it to run without the kit
 
 steps = int(sys.argv[1]) if sys.argv[1:] else 1000
 device = "cuda" if torch.cuda.is_available() else "cpu"

@@ -18,7 +18,7 @@ from torch import nn
 from torchft import Manager, ProcessGroupGloo, ProcessGroupNCCL
 from torchft.local_sgd import LocalSGD
 
-from launcher.train import telemetry  # reports to the monitor; remove it to run without the launcher
+from launcher.train import telemetry  # reports to the monitor; remove it to run without the kit
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--syncs", type=int, default=100, help="number of syncs to commit")

@@ -22,7 +22,7 @@ def program() -> None:
         if all(os.stat(path).st_uid == os.geteuid() for path in (os.curdir, "launcher", CLONE_MARKER)):
             load_clone()
         else:
-            print(f"{os.getcwd()} is another user's clone, so the installed launcher runs instead", file=sys.stderr)
+            print(f"{os.getcwd()} is another user's clone, so the installed kit runs instead", file=sys.stderr)
     main()
 
 

@@ -3,7 +3,7 @@
 # Shared setup that every job script sources first. It changes to the submission directory and defines:
 #
 #   tft_replica_group ARG…    run this array task as a replica group: `python -m launcher.task ARG…`, from the
-#                             run's copy of the launcher
+#                             run's copy of the kit
 #   tft_may_come_back         make sure that Slurm requeues this task if it loses its node
 #   tft_outlive_first_node    requeue a task that loses its first node but keeps the others
 #   tft_keep_logs DIR NAME    link this task's Slurm logs as DIR/NAME.out and .err
@@ -63,7 +63,7 @@ tft_replica_group() {
     tft_run "$python" -m launcher.task "$@" # creates or repairs the copy, and switches to it
 }
 
-# Print the directory of the copy of the launcher that run $2 in directory $1 uses, or fail unless that copy is intact
+# Print the directory of the copy of the kit that run $2 in directory $1 uses, or fail unless that copy is intact
 # and belongs to this user. See launcher/run/run_code.py.
 tft_run_code() {
     local copies=$1/.code-$EUID digest

@@ -120,7 +120,7 @@ def run_here(
         str,
         typer.Option(
             envvar="TFT_USE_HOOKS",
-            help="Install the launcher's hooks in your Python processes: on, off, or observe, which never modifies "
+            help="Install the kit's hooks in your Python processes: on, off, or observe, which never modifies "
             "your files.",
         ),
     ] = cli_defaults.HOOKS,

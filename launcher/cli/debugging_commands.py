@@ -32,14 +32,14 @@ def stacks(
 @app.command()
 def profile(
     run: ActiveRunArgument = "",
-    replica: Annotated[int | None, typer.Option(min=0, help="Replica group to profile; default: 0.")] = None,
-    rank: Annotated[int, typer.Option(min=0, help="Rank to profile within the replica group.")] = 0,
+    replica: Annotated[int | None, typer.Option(min=0, help="Replica group to trace; default: 0.")] = None,
+    rank: Annotated[int, typer.Option(min=0, help="Rank to trace within the replica group.")] = 0,
     seconds: Annotated[
-        float, typer.Option(min=0.1, max=MAX_PROFILE_SECONDS, help="Duration of the profile, in seconds.")
+        float, typer.Option(min=0.1, max=MAX_PROFILE_SECONDS, help="Duration of the trace, in seconds.")
     ] = 5.0,
     outputs: OutputsOption = DEFAULT_OUTPUTS,
 ) -> None:
-    """Profile one rank of an active run, and write a trace for ui.perfetto.dev."""
+    """Record a trace of one rank of an active run, for ui.perfetto.dev."""
     from launcher.jobs import stacks_and_profile
 
     run_dir, _ = find_active_run(run, outputs)

@@ -28,7 +28,7 @@ def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
     manifest = run.manifest()
     if not manifest.tokens_per_step or manifest.steps is None:
         raise UsageError(
-            f"cannot show samples for {run.name}: it runs a custom script, whose data the launcher does not track"
+            f"cannot show samples for {run.name}: it runs a custom script, whose data the kit does not track"
         )
 
     config = titan_config.parse_job_config(run.config, flag_lists.effective_flags(manifest.extra_args))

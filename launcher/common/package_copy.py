@@ -28,7 +28,7 @@ COPIES_PREFIX = ".code-"
 #: The copy from which this process runs, or None if it runs from a clone or an installed wheel.
 RUNNING_COPY = PACKAGE_DIR.parent if PACKAGE_DIR.parent.parent.name.startswith(COPIES_PREFIX) else None
 #: Content of `START_FILE`. PYTHONPATH could not select the copy, because the user's commands would inherit it.
-START_SCRIPT = b'''"""Run a module of this copy of the launcher: python -P start.py MODULE [ARGUMENT ...]"""
+START_SCRIPT = b'''"""Run a module of this copy of the kit: python -P start.py MODULE [ARGUMENT ...]"""
 
 import os
 import runpy

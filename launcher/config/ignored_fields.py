@@ -38,7 +38,7 @@ UNSUPPORTED_FIELDS: Mapping[str, str] = {
     "checkpoint.exclude_from_loading": "remove it, because checkpoints are always loaded in full",
     "checkpoint.create_seed_checkpoint": "debug.seed gives all replica groups the same weights",
     "checkpoint.load_only": "use --checkpoint.no-enable instead",
-    "comm.mode": "remove it, because the launcher does not simulate communication",
+    "comm.mode": "remove it, because the kit does not simulate communication",
     "memory_estimation.enable": "remove it, or run torchtitan's trainer directly to estimate memory",
 }
 
@@ -54,7 +54,7 @@ INEFFECTIVE_FIELDS: Mapping[str, str] = {
     "checkpoint.enable_ft_dataloader_checkpoints": "the data loader is stateless",
     "comm.train_timeout_seconds": "comm.init_timeout_seconds applies to all steps",
     "experimental.custom_args_module": "use job.custom_config_module",
-    "fault_tolerance.replica_id": "the launcher numbers the replica groups",
+    "fault_tolerance.replica_id": "the kit numbers the replica groups",
     "fault_tolerance.group_size": "set by --replicas",
     "fault_tolerance.min_replica_size": "use --min-replicas, which applies to the first step",
     "memory_estimation.disable_fake_mode": "",

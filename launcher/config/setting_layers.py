@@ -201,7 +201,7 @@ def settings_in_env(env: Mapping[str, str]) -> dict[str, str]:
     if unknown := [name for name in env if name.startswith("TFT_") and name not in known]:
         matches = difflib.get_close_matches(unknown[0], known, n=1)
         hint = f"; did you mean {matches[0]}?" if matches else "; unset it"
-        raise UsageError(f"{unknown[0]} is not a launcher variable{hint}")
+        raise UsageError(f"{unknown[0]} is not one of the kit's variables{hint}")
     return {name: env[variable] for name, variable in VARIABLES.items() if env.get(variable)}
 
 

@@ -79,7 +79,7 @@ def _normalize_sbatch_flags(args: list[str]) -> list[str]:
             raise ValueError(f"{arg} is not a flag; write each flag as --name=value")
     for flag in flags:
         if flag.partition("=")[0] in RESERVED_SBATCH_FLAGS or flag.startswith("--gpus"):
-            raise ValueError(f"{flag} cannot be set here, because the launcher sets it or does not support it")
+            raise ValueError(f"{flag} cannot be set here, because the kit sets it or does not support it")
     return flags
 
 
@@ -184,7 +184,7 @@ class Settings(BaseModel):
     )
     python: str = setting(
         "",
-        "Python interpreter that runs `--script`; its environment does not need the launcher installed",
+        "Python interpreter that runs `--script`; its environment does not need the kit installed",
         kinds=ALL_KINDS - TRAINER_KINDS,
     )
     resume_args: Words = setting(
@@ -194,7 +194,7 @@ class Settings(BaseModel):
     )
     hooks: Literal["on", "observe", "off"] = setting(
         cli_defaults.HOOKS,
-        "install the launcher's hooks in your Python processes; `observe` never modifies your files",
+        "install the kit's hooks in your Python processes; `observe` never modifies your files",
         "TFT_USE_HOOKS",
         kinds=COMMAND_KINDS,
     )
@@ -232,7 +232,7 @@ class Settings(BaseModel):
     batch_schedule: str = setting(
         "fixed",
         "while replica groups are missing, `fixed` keeps the batch size and `elastic` keeps the step time; a recorded "
-        "schedule such as 1:8,12:7,40:8 repeats the steps of an elastic run (docs/guides/models.md)",
+        "schedule such as 1:8,12:7,40:8 repeats the sizes of an elastic batch (docs/guides/models.md)",
         kinds=[RunKind.BUILTIN_TRAINER],
     )
     compare_every: NonNegativeInt = setting(

@@ -49,7 +49,7 @@ GROUP_OPTIONS = {"replicas", "up_to", "nodes_per_replica", "spare_nodes", "ranks
 #: The line inserted before the script's first command. The marker variable prevents a second re-execution.
 REEXEC_LINE_TEMPLATE = (
     '[ "${{{copy}:-}}" ] || if [ -x {program} ]; then exec {start}; '
-    'else echo "the command runs without the launcher: this node has no {program}" >&2; fi\n'
+    'else echo "the command runs without the kit: this node has no {program}" >&2; fi\n'
 )
 #: Matches a multi-node torchrun or accelerate command, which must be started once on every node.
 MULTI_NODE_PATTERN = re.compile(
@@ -136,7 +136,7 @@ def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
     requested = ParsedFlags.parse(directives).values
     if requested.get("array", requested.get("a", "0")) != "0":
         raise UsageError(
-            "the script requests a job array, but the launcher would start it on every node of a single task: put "
+            "the script requests a job array, but the kit would start it on every node of a single task: put "
             "`srun` before its command, and remove --nodes-per-replica and --replicas"
         )
     nodes = (

@@ -59,7 +59,7 @@ def check_torch() -> None:
     first, too_new = TORCH_VERSION_RANGE
     if version and not first <= tuple(map(int, version.split(".")[:2])) < too_new:
         fail(
-            f"this image has torch {version}, but the launcher needs 2.13 to 2.16; use another image, such as "
+            f"this image has torch {version}, but the kit needs 2.13 to 2.16; use another image, such as "
             f"{EXAMPLE_IMAGE}"
         )
 
@@ -71,7 +71,7 @@ def exec_module(module: str, args: list[str]) -> None:
         fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/guides/containers.md)")
     if (version := installed_version("torchtitan")) != TORCHTITAN_VERSION:
         fail(
-            f"the image has torchtitan {version}, but the launcher needs {TORCHTITAN_VERSION}; run `make setup` in it "
+            f"the image has torchtitan {version}, but the kit needs {TORCHTITAN_VERSION}; run `make setup` in it "
             "(docs/guides/containers.md)"
         )
     os.environ["PYTHONNOUSERSITE"] = "1"  # the user's site-packages belong to the host's Python

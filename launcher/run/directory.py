@@ -8,7 +8,7 @@
     outputs/classic/<job>/        a conventional job: its logs, run.json, config.toml and checkpoint/
     outputs/torchft/
       .slurm/                     logs that Slurm opens itself (it does not create directories)
-      .code-<uid>/<digest>/       copies of the launcher, from which that user's runs start (launcher/run/run_code.py)
+      .code-<uid>/<digest>/       copies of the kit, from which that user's runs start (launcher/run/run_code.py)
       lighthouses/<host>-<port>/  a lighthouse's address and the run that it serves (launcher/lighthouse)
       nodes/tft-<A>.json          that run's failures that were attributed to a node
                                   (launcher/monitor/diagnosis/bad_nodes.py)
@@ -17,7 +17,7 @@
         config.toml               copy of the config, so that editing the original does not affect the run
         script.sh                 copy of the shell script that a user's command runs
         script.py                 copy of the script of `submit --script`
-        code.txt                  the digest of the run's copy of the launcher
+        code.txt                  the digest of the run's copy of the kit
         submission.json           how `launcher submit` submitted the run; readable only by its owner
         lighthouse.<n>.jsonl      lighthouse events, one file per lighthouse start
         tft-<A>_<a>.out / .err    logs of replica group <a>; all attempts append to them
@@ -128,7 +128,7 @@ class RunDir:
 
     @property
     def code_copies(self) -> Path:
-        """The directory of this user's copies of the launcher. It is next to the run, not next to a link to it."""
+        """The directory of this user's copies of the kit. It is next to the run, not next to a link to it."""
         return _code_copies((self.path.resolve() if os.path.islink(self.path) else self.path.absolute()).parent)
 
     @property

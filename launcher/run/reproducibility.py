@@ -46,7 +46,7 @@ class Reproducibility:
     def check_off_reason(self) -> str:
         """Why the groups do not compare their gradients, or "" if they do."""
         if self.kind.is_user_code:
-            return "only the launcher's trainers compare gradients"
+            return "only the kit's trainers compare gradients"
         if self.method in SEMI_SYNC:
             return f"method {self.method} does not compare gradients"
         if self.compare_every == 0:

@@ -1,4 +1,4 @@
-"""Start the processes of a run or lighthouse from a copy of the launcher, so that updating the clone cannot break them.
+"""Start the processes of a run or lighthouse from a copy of the kit, so that updating the clone cannot break them.
 
 Each user has one copy per version of the code (`launcher/common/package_copy.py`). A run records the digest of its copy
 once, and every task and guardian switches to that copy as soon as it has found the run. A process that cannot use a
@@ -32,7 +32,7 @@ def copy_current_code(copies: Path) -> Path | None:
         _require_ownership(copies)
         package_copy.write_copy(folder, files)
     except (KitError, OSError) as error:
-        log_error(f"warning: could not copy the launcher's code, so do not update it while this process runs: {error}")
+        log_error(f"warning: could not copy the kit's code, so do not update it while this process runs: {error}")
         return None
     return folder
 
@@ -77,7 +77,7 @@ def find_code(run: RunDir) -> Path | None:
     current = copy_current_code(run.code_copies)
     if current and current.name != digest:
         log_error(
-            f"warning: the copy of the launcher with which {run.name} started is missing or incomplete in "
+            f"warning: the copy of the kit with which {run.name} started is missing or incomplete in "
             f"{current.parent}, for example after a scratch purge; continuing with the current code"
         )
     return current

@@ -13,7 +13,7 @@ MAX_REQUEUE_DELAY_SECONDS = 120
 #: The values of PrivateData that affect recovery, each with its consequence and workaround.
 PRIVATE_DATA = {
     "jobs": (
-        "other users' jobs are hidden, so an elastic run does not grow, and teammates cannot see your tasks",
+        "other users' jobs are hidden, so a run does not grow into idle nodes, and teammates cannot see your tasks",
         "request a fixed number of nodes, and run the monitor as the user who submitted the run",
     ),
     "nodes": (

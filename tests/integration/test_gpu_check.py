@@ -101,7 +101,7 @@ def test_gpu_check_trainers_reach_same_loss_on_simulated_gpus(gpus: dict[str, st
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("averages", "the launcher's process group: 200 exchanges"),
+        ("averages", "the kit's process group: 200 exchanges"),
         ("overhead", "the setting `overlap` makes a step"),
         ("losses", "the other replica group is still running"),
         ("gradients", "does not change the result of a run"),

@@ -1,4 +1,4 @@
-"""Build a container image with Python and torch, but without the launcher. Apptainer runs the directory directly.
+"""Build a container image with Python and torch, but without the kit. Apptainer runs the directory directly.
 
 The files are hard links to the tests' environment where possible, so the build takes seconds.
 """

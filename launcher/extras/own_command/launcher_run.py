@@ -109,7 +109,7 @@ def run_in_job_script(
             if context.manifest.on_alert or is_enabled(env):
                 stack.enter_context(export_in_background(context.run))
         except (KitError, OSError, ValueError) as error:
-            log_error(f"the command runs without the launcher: {error}")
+            log_error(f"the command runs without the kit: {error}")
             os.execvpe(plain_argv[0], plain_argv, os.environ | restored)  # noqa: S606
         _warn_if_inside_srun(env)
         if context.settings.hooks == "on":

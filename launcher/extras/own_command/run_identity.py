@@ -36,7 +36,7 @@ def is_supervised(env: Mapping[str, str]) -> bool:
 
 
 def switch_to_job_code(env: Mapping[str, str]) -> None:
-    """Restart `launcher run` from a copy of the launcher, unless it runs from that copy or will not supervise anything.
+    """Restart `launcher run` from a copy of the kit, unless it runs from that copy or will not supervise anything.
 
     A run can be claimed only once, so the switch comes first, and all runs of a job use the copy of its first run.
     """

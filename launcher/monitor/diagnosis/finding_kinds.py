@@ -13,7 +13,7 @@ class Response(enum.Enum):
     USER = "A user must act"
     USER_IF_CRITICAL = "A user must act if it is critical"
     GUARDIAN = "The guardian recovers, if one is running"
-    LAUNCHER = "The launcher recovers"
+    LAUNCHER = "The kit recovers"
     OPTIONAL = "Optional"
 
 

@@ -316,10 +316,10 @@ def record_profile(process: RankProcess, seconds: float, path: str) -> str:
             PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS,
         )
     except UnknownHandlerError:
-        why = "profiling requires torch 2.10 or newer"
+        why = "a trace requires torch 2.10 or newer"
     except OSError as error:
         why = str(error)
-    return "" if os.path.exists(path) else f"rank {process.rank} did not write a profile: {why}"
+    return "" if os.path.exists(path) else f"rank {process.rank} did not write a trace: {why}"
 
 
 def wait_for_appended_text(file: Path, start: int) -> str:

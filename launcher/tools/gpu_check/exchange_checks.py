@@ -78,7 +78,7 @@ def check_averages(context: CheckContext) -> Iterator[str]:
     Only the launcher's group has to pass. `launcher.train.exchange.nccl` explains how the two differ.
     """
     result = stress(context, "allreduce", {**NO_WATCHDOG_ENV, **ORDERED_LAUNCH_ENV})
-    yield f"- the launcher's process group: {_describe(result)}"
+    yield f"- the kit's process group: {_describe(result)}"
     if context.request.device == "cuda":
         try:
             yield f"- torchft's process group: {_describe(stress(context, 'torchft_allreduce', {}))}"

@@ -347,7 +347,7 @@ class HealTransport(CheckpointTransport[Any]):
             RankExit: The previous `MAX_CONSECUTIVE_FAILURES` transfers all failed.
         """
         if not metadata.startswith(SCHEME):
-            problem = "cannot join the other replica groups because they run a different launcher version"
+            problem = "cannot join the other replica groups because they run a different kit version"
             raise RankExit(f"error: {problem}", Cause.MISMATCH)
         if self._failures == MAX_CONSECUTIVE_FAILURES:
             raise RankExit(

@@ -78,7 +78,7 @@ def trainer_signature(config: JobConfig, data: int, sums: str, gpu: str, protoco
     """
     return {
         **code_signature(),
-        "the launcher's protocol": str(protocol),
+        "the kit's protocol": str(protocol),
         "the training data": signature.hash_value(str(data).encode()),
         **{
             f"the [{name}] settings": signature.hash_value(repr(getattr(config, name)).encode())

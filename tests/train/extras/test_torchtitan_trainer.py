@@ -73,7 +73,7 @@ def test_torchtitan_trainer_repeats_failed_steps_and_matches_failure_free_run(
 
 @pytest.fixture
 def upstream_checkpoint(titan_trainer: Callable[..., Any], tmp_path: Path) -> Path:
-    """Return a checkpoint of step 2 that torchtitan saved without the launcher."""
+    """Return a checkpoint of step 2 that torchtitan saved without the kit."""
     from torchtitan.components.checkpoint import CheckpointManager
     from torchtitan.config.job_config import Checkpoint
 

@@ -299,7 +299,7 @@ def test_slow_heal_receiver_does_not_block_sender_from_withdrawing_its_offer(sen
 
 @pytest.mark.parametrize("address", ["http://127.0.0.1:1/checkpoint/", "tft0://127.0.0.1:1"])
 def test_heal_rejects_sender_of_different_launcher_version(receiver: HealTransport, address: str) -> None:
-    with pytest.raises(SystemExit, match="different launcher version"):
+    with pytest.raises(SystemExit, match="different kit version"):
         receiver.recv_checkpoint(0, address, 5, TORCHFT_TIMEOUT)
 
 

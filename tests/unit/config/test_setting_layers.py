@@ -112,7 +112,7 @@ def test_rank_count_defaults_to_slurm_gpu_count_in_a_task_but_not_at_submission(
         ("name: a\nname: b", {}, "duplicate key name"),
         ("- a", {}, "must contain `key: value` pairs"),
         ("", {"TFT_DEVICE": "tpu", "TFT_RANKS_PER_NODE": "0"}, r"(?s)\$TFT_DEVICE.*\$TFT_RANKS"),
-        ("", {"TFT_CONFGI": "x"}, "TFT_CONFGI is not a launcher variable; did you mean TFT_CONFIG"),
+        ("", {"TFT_CONFGI": "x"}, "TFT_CONFGI is not one of the kit's variables; did you mean TFT_CONFIG"),
         ("", {"TFT_EXTRA_ARGS": "'open"}, "TFT_EXTRA_ARGS: flags: No closing quotation"),
         ("interfaces: ib0,,ib1", {}, "interfaces: "),
         (

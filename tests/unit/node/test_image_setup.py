@@ -55,7 +55,7 @@ def test_task_exits_with_setup_advice_if_container_image_has_git_build_of_torcht
     monkeypatch.setattr(image_setup, "installed_version", installed.get)
     with pytest.raises(SystemExit, match="2"):
         image_setup.exec_module("launcher.task", [])
-    assert "torchtitan 0.2.2+gitebfceebe, but the launcher needs 0.2.2; run `make setup`" in capsys.readouterr().err
+    assert "torchtitan 0.2.2+gitebfceebe, but the kit needs 0.2.2; run `make setup`" in capsys.readouterr().err
 
 
 def test_container_image_torch_and_torchtitan_version_limits_match_pyproject() -> None:

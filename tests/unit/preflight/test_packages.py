@@ -40,8 +40,7 @@ def test_environment_with_unsupported_torch_version_is_rejected_unless_container
     environment = project / "other"
     fake_install(environment, "torch", version)
     message = (
-        f"{environment} has torch {version}, but the launcher requires other versions: "
-        "run `.*bin/python -m pip install "
+        f"{environment} has torch {version}, but the kit requires other versions: run `.*bin/python -m pip install "
     )
     with pytest.raises(UsageError, match=message + '"torch<2.17,>=2.13"`'):
         check_packages(Settings(environment=environment))

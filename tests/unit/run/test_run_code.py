@@ -1,4 +1,4 @@
-"""A run's processes start from one copy of the launcher, whatever happens to the clone and to that copy."""
+"""A run's processes start from one copy of the kit, whatever happens to the clone and to that copy."""
 
 from __future__ import annotations
 

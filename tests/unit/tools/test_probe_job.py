@@ -267,8 +267,8 @@ def test_doctor_reports_failed_trial_heal_with_its_error(settings: Settings) -> 
     ("error", "advice"),
     [
         ("the image lacks grain: run `make setup` in it", "make setup"),
-        ("the image has torchtitan 0.3.0, but the launcher needs 0.2.2; run `make setup` in it", "make setup"),
-        ("this image has torch 2.9.0, but the launcher needs 2.13 to 2.16; use another image", "correct `container`"),
+        ("the image has torchtitan 0.3.0, but the kit needs 0.2.2; run `make setup` in it", "make setup"),
+        ("this image has torch 2.9.0, but the kit needs 2.13 to 2.16; use another image", "correct `container`"),
     ],
 )
 def test_doctor_reports_unsuitable_container_image_with_advice(settings: Settings, error: str, advice: str) -> None:

@@ -48,7 +48,7 @@ class CommandSize:
 
     nodes: int = 1
     fewest_nodes: int = 0
-    """Minimum node count of an elastic command, or 0 if the command requires all ``nodes``."""
+    """Minimum node count of a command with a node range, or 0 if the command requires all ``nodes``."""
     ranks: int | None = None
     """Ranks per node, or None if the command does not specify a number."""
     script: str = ""

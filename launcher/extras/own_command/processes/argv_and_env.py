@@ -1,6 +1,6 @@
 """Build the arguments and the environment of the user's command on each node.
 
-The environment is the one that the command would have without the launcher, plus the variables that load the hooks into
+The environment is the one that the command would have without the kit, plus the variables that load the hooks into
 its Python processes (see `launcher/extras/hooks`).
 """
 

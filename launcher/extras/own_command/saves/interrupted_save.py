@@ -13,7 +13,7 @@ Rolling back restores the backups (see `launcher.extras.hooks.backups`) and move
 lists the completed saves, oldest first.
 
 On a file system such as NFS, other nodes keep seeing the interrupted save until their caches expire, as they would
-without the launcher. A rollback waits for that, so that no rank loads or overwrites a file that was moved aside.
+without the kit. A rollback waits for that, so that no rank loads or overwrites a file that was moved aside.
 """
 
 from __future__ import annotations

@@ -44,12 +44,12 @@ MIRRORED_FIELDS = {
     "debug.deterministic_warn_only": "debug.deterministic_warn_only",
 }
 
-#: Recipe fields that the launcher does not support, mapped to advice for the user.
+#: Recipe fields that the kit does not support, mapped to advice for the user.
 UNSUPPORTED_FIELDS: Mapping[str, str] = {
     "training.enable_cpu_offload": "use more nodes per replica group (--nodes-per-replica)",
     "optim.ema": "remove it, because checkpoints would not contain the averaged weights",
     "optim.gradient_clipper": "remove it, because all replica groups must clip gradients in the same way",
-    "comm.backend": "remove it, because the launcher needs the default backend to train",
+    "comm.backend": "remove it, because the kit needs the default backend to train",
     "create_seed_checkpoint": "use debug.seed to give all replica groups the same weights",
 }
 
@@ -93,7 +93,7 @@ def find_problems(config: JobConfig, recipe: Any) -> Iterator[str]:
         return
     if recipe._owner is not Trainer:
         yield (
-            f"the recipe is for {recipe._owner.__name__}, but the launcher supports only language models that use "
+            f"the recipe is for {recipe._owner.__name__}, but the kit supports only language models that use "
             "torchtitan's Trainer"
         )
         return
@@ -155,9 +155,9 @@ def _check_settings(config: JobConfig, recipe: Any) -> Iterator[str]:
 def _check_model(recipe: Any) -> Iterator[str]:
     """Yield a problem for multi-token prediction, a vision encoder, or modules in `GROUP_DEPENDENT_MODULES`."""
     if getattr(recipe.dataloader, "num_mtp_layers", 0):
-        yield "the recipe uses multi-token prediction (MTP), but the launcher supports only one loss"
+        yield "the recipe uses multi-token prediction (MTP), but the kit supports only one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:
-        yield "the recipe trains on images, but the launcher reads only text; set model.vision_encoder to None"
+        yield "the recipe trains on images, but the kit reads only text; set model.vision_encoder to None"
     for kind in GROUP_DEPENDENT_MODULES:
         if next(recipe.model.traverse(kind.Config), None):
             yield f"{kind.__name__} is not supported: the result would depend on which replica groups take part"

@@ -1,4 +1,4 @@
-"""Tests of `launcher run`, under which a command in a job script behaves as it would without the launcher."""
+"""Tests of `launcher run`, under which a command in a job script behaves as it would without the kit."""
 
 from __future__ import annotations
 
@@ -72,12 +72,12 @@ def test_launcher_run_warns_and_runs_command_directly_if_outputs_are_unwritable(
     env = {**os.environ, "TFT_OUTPUTS": str(tmp_path / "outputs")}
     result = subprocess.run(command, input="its input", env=env, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout) == (3, "its input")
-    assert "the command runs without the launcher: " in result.stderr
+    assert "the command runs without the kit: " in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 
 def test_launcher_run_preserves_terminal_and_output_order(tmp_path: Path) -> None:
-    """A progress bar must look the same as without the launcher."""
+    """A progress bar must look the same as without the kit."""
     script = "[ -t 1 ] && echo terminal; echo 1; echo 2 >&2; echo 3; echo 4 >&2"
     command = [sys.executable, "-m", "launcher", "run", "bash", "-c", script]
     env = {**os.environ, "TFT_OUTPUTS": str(tmp_path)}

@@ -109,7 +109,7 @@ def test_inspecting_rank_with_old_torch_yields_stack_but_no_collectives_or_profi
         (rank,) = inspect_ranks([process])
         problem = record_profile(process, 0.1, str(tmp_path / "profile"))
     assert (rank.trouble, str(rank.line), rank.calls) == ("", "my_loss.py:40", ())
-    assert problem == "rank 0 did not write a profile: profiling requires torch 2.10 or newer"
+    assert problem == "rank 0 did not write a trace: a trace requires torch 2.10 or newer"
 
 
 def test_inspect_ranks_returns_current_source_line_and_collective_calls(
