@@ -108,6 +108,7 @@ def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
 def test_commit_fails_if_heal_transport_times_out_withdrawing_its_offer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The update would change the state during the transfer. The group is healthy, and continues training."""
     manager = object.__new__(TrainerManager)
+    manager._nccl = lambda: None
     errors: list[Exception] = []
 
     def disallow_checkpoint() -> None:
