@@ -9,6 +9,7 @@ import shlex
 import socket
 import stat
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -216,6 +217,16 @@ def test_submit_does_not_call_sbatch_if_a_check_fails(
     with pytest.raises(UsageError, match=message):
         submit(make_settings(**options), {}, print)
     assert not [call for call in fake_run.calls if call[0] == "sbatch"]
+
+
+def test_dry_run_omits_a_start_time_that_is_a_year_ahead(
+    make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun
+) -> None:
+    start = datetime.now() + timedelta(days=365)
+    fake_run.on("sbatch", "--test-only", err=f"sbatch: Job 7 to start at {start:%FT%T} on nodes w0")
+    messages: list[str] = []
+    preview_submission(make_settings(), {}, messages.append)
+    assert "Slurm would accept it, but cannot estimate its start time" in messages
 
 
 def test_dry_run_describes_the_run_and_submits_nothing(

@@ -133,7 +133,7 @@ def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() 
             "--training.dataset=gone",
             r"no token files .*assets/gone \(--training.dataset\): run `.* assets --text FILES --name gone --token",
         ),
-        ("--training.dataset=c4", "run `.* assets --dataset c4 --shards N --tokenizer tokenizer`"),
+        ("--training.dataset=c4", "run `.* assets --dataset c4 --shards 8 --tokenizer tokenizer`"),
         ("--training.dataset=mine=1,gone=2", r"no token files .*assets/gone \(--training.dataset\)"),
         ("--training.dataset=mine=1,gone", r"--training.dataset: invalid dataset weight 'gone'"),
         (
@@ -238,7 +238,7 @@ def test_missing_dataset_advice_uses_configured_tokenizer_path() -> None:
     """torchtitan's download script stores the tokenizer in a different folder than `launcher assets` does."""
     Path("assets/hf").mkdir(parents=True)
     Path("tokenizer").rename("assets/hf/Llama-3.1-8B")
-    with pytest.raises(UsageError, match=r"--dataset c4 --shards N --tokenizer assets/hf/Llama-3\.1-8B`"):
+    with pytest.raises(UsageError, match=r"--dataset c4 --shards 8 --tokenizer assets/hf/Llama-3\.1-8B`"):
         run_preflight("--model.hf_assets_path=assets/hf/Llama-3.1-8B", "--training.dataset=c4")
 
 
