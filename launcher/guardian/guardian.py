@@ -37,13 +37,11 @@ from launcher.run import mailbox
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from launcher.slurm.commands import Slurm
-from launcher.slurm.new_tasks import has_run_environment, submit_replacements
+from launcher.slurm.new_tasks import has_run_environment, submit_replacements, submit_through_peer
 from launcher.slurm.run_jobs import forget_purged_jobs
 
 #: Seconds for a launcher to respond to a probe. It polls its mailbox once a second.
 PROBE_TIMEOUT_SECONDS = 5.0
-#: Seconds for a launcher to submit a replacement task.
-RESUBMIT_TIMEOUT_SECONDS = 30.0
 #: Seconds to wait for the guardian lock, which a monitor takes briefly to check for a guardian.
 LOCK_TIMEOUT_SECONDS = 1.0
 #: Interval between checks for job IDs that Slurm has purged.
@@ -294,19 +292,10 @@ class Guardian:
         if peer is None:
             submit_replacements(self._run, replicas, self._env, exclude, on_idle_nodes=batch.is_surplus)
         else:
-            self._submit_through_peer(peer, replicas, exclude, on_idle_nodes=batch.is_surplus)
+            submit_through_peer(self._run, peer, replicas, exclude, on_idle_nodes=batch.is_surplus)
 
         submitted = [action._replace(exclude=()) for action in batch.actions]
         return self._record(watcher, submitted, "replace" if batch.kind == "submit" else "renew")
-
-    def _submit_through_peer(self, peer: int, replicas: list[int], exclude: list[str], *, on_idle_nodes: bool) -> None:
-        """Have a group's launcher submit replacements for the groups in ``replicas``, or raise KitError."""
-        request = {"do": "resubmit", "replicas": replicas, "exclude": exclude, "idle": on_idle_nodes}
-        reply = mailbox.query_groups(self._run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
-        if not isinstance(reply, dict) or "error" not in reply:
-            raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
-        if reply["error"]:
-            raise KitError(reply["error"])
 
 
 def _require_peer(snapshot: Snapshot, batch: ActionBatch) -> int:

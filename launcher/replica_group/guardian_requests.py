@@ -1,4 +1,4 @@
-"""Handle the requests that the guardian sends to a launcher when it replaces a task (`guardian/replacements.py`)."""
+"""Handle the requests with which the guardian replaces a task (`guardian/replacements.py`) and `scale` adds one."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, obje
         return {"error": f"invalid node names: {exclude}"}
     # The new task's job script activates the launcher's environment again, and a user's command undoes that only once.
     env = {**os.environ, "PATH": os.environ.get("PATH", os.defpath).removeprefix(f"{sys.prefix}/bin:")}
+    source = context.replica if request.get("own") else None
     try:
-        submit_replacements(context.run, replicas, env, exclude, on_idle_nodes=bool(request.get("idle")))
+        submit_replacements(context.run, replicas, env, exclude, on_idle_nodes=bool(request.get("idle")), source=source)
     except (KitError, OSError) as error:
         return {"error": str(error)}
     return {"error": "", "replicas": replicas}  # The guardian of version 1.8 reads ``replicas``.

@@ -22,8 +22,8 @@ from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import exists_in_listing, read_json
-from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.config.setting_layers import read_task_settings, without_job_variables
+from launcher.run import mailbox
 from launcher.run.directory import RunDir
 from launcher.slurm import job_script
 from launcher.slurm.commands import Slurm, sbatch_variables
@@ -40,6 +40,8 @@ from launcher.slurm.slurm_records import Job
 SUBMISSION_VARIABLE = "LAUNCHER_SUBMISSION"
 #: Flags that only decide when a run starts. They would delay a later task, or block it forever.
 START_FLAGS = ("--dependency", "--begin", "--hold", "-H")
+#: Seconds for a launcher to submit a replacement task.
+RESUBMIT_TIMEOUT_SECONDS = 30.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,10 +100,7 @@ def submit_extra_groups(
     """
     submission = Submission.load(run)
     if submission is None:
-        raise UsageError(
-            f"{run.name} was submitted with plain sbatch: repeat that command as `TFT_RUN={run.name} sbatch "
-            f"{_array_flag(replicas)} … {TORCHTITAN_JOB}`"
-        )
+        raise UsageError(f"cannot add replica groups to {run.name}: {run.submission} is missing. Restore it")
 
     # After the start, `--begin=22:00` would mean the next night.
     has_started = any(exists_in_listing(run.events(replica)) for replica in range(run.manifest().group_size))
@@ -112,15 +111,36 @@ def submit_extra_groups(
     return _client(run, submission, shell_env).submit_to_run(run, flags, script, arguments)
 
 
+def submit_through_peer(
+    run: RunDir, peer: int, replicas: list[int], exclude: list[str], *, on_idle_nodes: bool, copy_peer: bool = False
+) -> None:
+    """Have the launcher of group ``peer`` call `submit_replacements`, or raise KitError.
+
+    With ``copy_peer``, that launcher copies its own task, so the groups in ``replicas`` need not have one.
+    """
+    request = {"do": "resubmit", "replicas": replicas, "exclude": exclude, "idle": on_idle_nodes, "own": copy_peer}
+    reply = mailbox.query_groups(run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
+    if not isinstance(reply, dict) or "error" not in reply:
+        raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
+    if reply["error"]:
+        raise KitError(reply["error"])
+
+
 def submit_replacements(
-    run: RunDir, replicas: Collection[int], env: Mapping[str, str], exclude: Sequence[str], *, on_idle_nodes: bool
+    run: RunDir,
+    replicas: Collection[int],
+    env: Mapping[str, str],
+    exclude: Sequence[str],
+    *,
+    on_idle_nodes: bool,
+    source: int | None = None,
 ) -> None:
     """Submit a copy of the present task of each group in ``replicas``, or raise KitError.
 
     A copy has the task's job script, its recorded sbatch flags and its current requests, and it excludes exactly the
     nodes in ``exclude``. Tasks with the same requests share one array. If Slurm rejects the current requests, the
     recorded flags are submitted alone. A task that was just held or cancelled is skipped. ``env`` must be the run's
-    environment.
+    environment. With ``source``, every group gets a copy of the task of that group instead.
     """
     manifest = run.manifest()
     record = Submission.load(run)
@@ -134,7 +154,8 @@ def submit_replacements(
         folder=env.get("SLURM_SUBMIT_DIR"),
     )
     slurm = _client(run, submission, env)
-    old_tasks = [task for job in slurm.tasks(run) if job.task in replicas and (task := _task_to_copy(job))]
+    sources = replicas if source is None else [source]
+    old_tasks = [task for job in slurm.tasks(run) if job.task in sources and (task := _task_to_copy(job))]
     if not old_tasks:
         raise KitError("the task was held or has ended in the meantime")
 
@@ -151,7 +172,7 @@ def submit_replacements(
         job = within_partition_limit(job, max_times.get(job.get("Partition", ""), ""), has_own_limit=has_own_limit)
         flags = recorded if record else [*recorded, *_unrecorded_flags(slurm, task.name, job, text)]
         flags = with_current_requests(flags, job, f"{text} {variables}")
-        arrays.setdefault(tuple(flags), []).append(task.task or 0)
+        arrays.setdefault(tuple(flags), []).extend([task.task or 0] if source is None else replicas)
 
     with tempfile.TemporaryDirectory(prefix="tft-job-") as directory:
         command = requests[old_tasks[0].name].get("Command", "job.sh").split()[0]

@@ -122,6 +122,13 @@ def test_advice_starts_throttled_group_and_then_releases_idle_gpus(cluster: Work
             operator.follow("idle_gpus")
 
 
+def test_advice_restarts_a_cancelled_group_after_plain_sbatch(operator: Operator) -> None:
+    assert not operator.run.submission.exists(), "this test must precede those that resume the run"
+    operator.shell.sh("scancel", task_name(operator))
+    operator.follow("replica_missing")
+    assert not operator.live.state.weights.first_mismatch
+
+
 def test_advice_resumes_the_lost_node_if_there_is_no_spare(operator: Operator) -> None:
     for node in operator.sandbox.slurm().nodes():
         if node.state == "idle":

@@ -131,10 +131,8 @@ def test_move_command_restarts_group_on_another_node(run: Run) -> None:
     assert run.node(1) != node
 
 
-def test_scale_of_sbatch_run_prints_sbatch_command_to_grow_but_shrinks_directly(run: Run) -> None:
-    advice = run.cluster.run("launcher scale --replicas 3", check=False)
-    assert f"TFT_RUN={run.name} sbatch --array=2" in advice  # The run was submitted with plain sbatch.
-    run.cluster.run(f"TFT_RUN={run.name} {SBATCH.format(array=2)}")
+def test_scale_grows_and_shrinks_a_run_from_plain_sbatch(run: Run) -> None:
+    run.cluster.run("launcher scale --replicas 3")
     run.wait_for_steps(2)
 
     run.cluster.run("launcher scale --replicas 2")

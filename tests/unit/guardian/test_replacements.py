@@ -390,7 +390,7 @@ def test_guardian_reports_submit_limit_that_rejects_replacement_and_does_not_can
     fake_run.on("squeue")
     (message,) = run_guardian_once(run, fake_run, state_after_probe())
     assert "QOSMaxSubmitJobPerUserLimit" in message
-    assert requests == [([0], {"do": "resubmit", "replicas": [1], "exclude": ["w1"], "idle": False})]
+    assert requests == [([0], {"do": "resubmit", "replicas": [1], "exclude": ["w1"], "idle": False, "own": False})]
     assert "scancel" not in [call[0] for call in fake_run.calls]
 
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -181,16 +182,33 @@ def test_scale_down_cancels_the_highest_numbered_groups(run: RunDir, fake_run: F
     ("replicas", "states", "message"),
     [
         (2, ("COMPLETED", "CANCELLED"), "tft-50 has ended"),
-        (3, ("RUNNING",), r"submitted with plain sbatch: .* `TFT_RUN=tft-50 sbatch --array=1,2 …"),
+        (3, ("PENDING",), "no running task to copy: .* TFT_RUN=tft-50 and --array=1,2"),
     ],
 )
-def test_scale_rejects_ended_run_or_run_from_plain_sbatch(
+def test_scale_rejects_ended_run_or_queued_run_from_plain_sbatch(
     run: RunDir, fake_run: FakeRun, replicas: int, states: tuple[str, ...], message: str
 ) -> None:
     set_task_states(fake_run, *states)
     with pytest.raises(UsageError, match=message):
         scale.scale(run, replicas, Slurm(fake_run), {}, print)
     assert command_events(run) == []
+
+
+def test_scale_after_plain_sbatch_has_a_running_task_copy_itself_with_its_exclusions(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_task_states(fake_run, "PENDING", "RUNNING")
+    monkeypatch.setattr(Slurm, "excluded_nodes", lambda *_: ["w7"])
+    with pytest.raises(UsageError, match=r"50_1: .* did not confirm .* TFT_RUN=tft-50 and --array=2,3"):
+        scale.scale(run, 4, Slurm(fake_run), {}, print)
+    assert command_events(run) == []
+
+    query = Mock(return_value={1: {"error": ""}})
+    monkeypatch.setattr("launcher.run.mailbox.query_groups", query)
+    scale.scale(run, 4, Slurm(fake_run), {}, print)
+    request = {"do": "resubmit", "replicas": [2, 3], "exclude": ["w7"], "idle": False, "own": True}
+    assert query.call_args.args[1:3] == (request, [1])
+    assert command_events(run) == [("resize", 4)]
 
 
 def test_scale_rejects_more_groups_than_micro_batches(tmp_path: Path, fake_run: FakeRun) -> None:

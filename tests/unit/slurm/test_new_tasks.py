@@ -91,6 +91,14 @@ def test_submit_replacements_raises_if_every_task_to_replace_is_held_or_cancelle
     assert not cluster.submissions
 
 
+def test_resubmit_copies_its_own_task_for_groups_without_one(run: RunDir, cluster: Cluster) -> None:
+    cluster.tasks[0].fields["TimeLimit"] = "01:00:00"
+    context = TaskContext(Settings(), run, run.manifest(), 0, ("w0",), "50_0", Slurm())
+    assert not resubmit(context, {"replicas": [3, 4], "exclude": [], "own": True})["error"]
+    ((argv, _),) = cluster.submissions
+    assert {"--array=3,4", "--time=01:00:00"} < {*argv}
+
+
 def test_resubmit_strips_venv_from_path_and_rejects_invalid_node_names(
     run: RunDir, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
