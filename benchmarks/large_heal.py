@@ -32,6 +32,7 @@ from torchft.checkpointing.http_transport import HTTPTransport
 from benchmarks.exchange import receive
 from benchmarks.support.links import Host, hosts
 from benchmarks.support.results import keep
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.membership.heal_transport import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
 
 #: Number of elements in each tensor of the state.
@@ -98,8 +99,8 @@ def http_transport(chunks: int, *_: object) -> Any:
 
 #: Each transport is created from a host address and that host's tensors.
 TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
-    IN_PLACE: lambda address, shards: HealTransport(address, disposable_state=lambda: shards),
-    "launcher, keeping the old state": lambda address, shards: HealTransport(address),
+    IN_PLACE: lambda address, shards: HealTransport(address, RankSettings(), disposable_state=lambda: shards),
+    "launcher, keeping the old state": lambda address, shards: HealTransport(address, RankSettings()),
     **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8, 16)},
     "bare sockets": BareSockets,
 }

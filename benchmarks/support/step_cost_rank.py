@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from benchmarks.support import idle_device
 from benchmarks.support.step_cost_setup import StepRecord, System, Workload
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.tokens import data_path
 from launcher.train import trainer
 
@@ -124,5 +125,5 @@ def run_torchtitan(name: str) -> None:
     getattr(importlib.import_module(module), trainer_class)(load_config(sys.argv[1:])).train()
 
 
-trainer.load_torchtitan()
+trainer.load_torchtitan(RankSettings.from_env())
 gc.freeze()  # As the launcher's fork server does.

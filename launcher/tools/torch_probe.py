@@ -17,8 +17,6 @@ import time
 from datetime import timedelta
 from typing import Any
 
-from launcher.common.protocol.rank_settings import RankSettings
-
 #: Timeout for the rendezvous and for each all-reduce.
 PROCESS_GROUP_TIMEOUT = timedelta(minutes=3)
 #: All-reduce size in bytes for each backend, and the number of timed repetitions.
@@ -63,7 +61,7 @@ def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, no
 
     world_size = nodes * ranks
     os.environ.update(RANK=str(node * ranks + local_rank), LOCAL_RANK=str(local_rank), WORLD_SIZE=str(world_size))
-    if interfaces := RankSettings.from_env().interfaces:
+    if interfaces := os.environ.get("TFT_INTERFACES", ""):  # `RankSettings` would require the launcher.
         names = interfaces.split(",")
         os.environ["GLOO_SOCKET_IFNAME"] = names[local_rank % len(names)]
     if "nccl" in backends:
@@ -83,12 +81,12 @@ def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, no
     if dist.get_rank() == 0:
         emit(ranks=world_size, bytes_per_second=speeds)
     if with_heal:
-        measure_heal(ranks, "cuda" if "nccl" in backends else "cpu")
+        measure_heal(ranks, "cuda" if "nccl" in backends else "cpu", interfaces)
     dist.barrier()  # No rank may exit before the others have finished.
     dist.destroy_process_group()
 
 
-def measure_heal(ranks: int, device: str) -> None:
+def measure_heal(ranks: int, device: str, interfaces: str) -> None:
     """Heal all ranks of the second node from the first node at once, and print the slowest rank's speed and address.
 
     All ranks of both nodes must call this. It uses the trainer's transport, and therefore its choice of network.
@@ -97,13 +95,14 @@ def measure_heal(ranks: int, device: str) -> None:
     import torch.distributed as dist
 
     from launcher.common.network import advertised_host
+    from launcher.common.protocol.rank_settings import RankSettings
     from launcher.train.membership.heal_transport import HealTransport
     from launcher.train.rank import select_network_interface
 
-    select_network_interface()
-    settings = RankSettings.from_env()
+    select_network_interface(interfaces)
+    settings = RankSettings.from_env()  # Includes the address that was just selected.
     host = settings.node_address or advertised_host(settings.interface)
-    transport = HealTransport(settings.rank_address or host)
+    transport = HealTransport(settings.rank_address or host, settings)
     rank, group = dist.get_rank(), dist.new_group(backend="gloo")
 
     def gather(value: Any) -> list[Any]:

@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 
 import torch
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.train.metrics.metric_loggers import MetricLoggers
 from launcher.train.models.replica_model import ReplicaModel
@@ -22,7 +23,7 @@ class TitanAdapter(Generic[Model]):
     """The functions of one torchtitan version, whose metrics accept only its own type of model."""
 
     load_config: Callable[[Sequence[str]], JobConfig]
-    build_model: Callable[[JobConfig, int], Model]
+    build_model: Callable[[JobConfig, int, RankSettings], Model]
     build_metrics: Callable[[JobConfig, Model, Recorder], MetricLoggers]
     build_tokenizer: Callable[[JobConfig], Any]
     count_parameters: Callable[[JobConfig], int]

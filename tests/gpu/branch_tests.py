@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from launcher.common.network import free_port
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.settings import Settings
 from launcher.tools import probe, torch_probe
 from launcher.train.models import memory_estimate
@@ -22,7 +23,7 @@ from tests.support.short_training import CONFIG
 
 
 def test_gpu_signature_is_model_name_if_gradients_are_compared_and_otherwise_sm_count() -> None:
-    load_torchtitan()
+    load_torchtitan(RankSettings.from_env())
     from launcher.train.membership.membership import gpu_signature
 
     assert gpu_signature(torch.device("cuda", 0), is_compared=True) == nvml.MODEL
@@ -35,7 +36,7 @@ def test_gpu_oom_error_states_capacity() -> None:
     )
     with (
         pytest.raises(SystemExit, match=r"does not fit in GPU memory \(\d+ GiB\)"),
-        memory_estimate.explain_gpu_oom(config),
+        memory_estimate.explain_gpu_oom(config, "hsdp"),
     ):
         raise torch.OutOfMemoryError
 

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 import torch
 
+from launcher.common.protocol.rank_settings import RankSettings
+
 GPU = torch.device("cuda", 0)
 
 
@@ -101,7 +103,7 @@ def test_healed_state_is_intact_when_received_on_side_stream() -> None:
     from launcher.train.membership.heal_transport import HealTransport
 
     timeout = timedelta(seconds=10)
-    sender, receiver = (HealTransport("127.0.0.1") for _ in range(2))
+    sender, receiver = (HealTransport("127.0.0.1", RankSettings()) for _ in range(2))
     state = [torch.arange(300_000.0, device=GPU), torch.full((7, 5), 2.0, device=GPU)]
     sender.send_checkpoint([1], 3, {"shards": state}, timeout)
 
@@ -121,7 +123,10 @@ def test_in_place_heal_waits_for_queued_kernels_that_write_its_destination() -> 
 
     timeout = timedelta(seconds=10)
     state, destination = torch.arange(300_000.0, device=GPU), torch.empty(300_000, device=GPU)
-    sender, receiver = HealTransport("127.0.0.1"), HealTransport("127.0.0.1", disposable_state=lambda: [destination])
+    sender, receiver = (
+        HealTransport("127.0.0.1", RankSettings()),
+        HealTransport("127.0.0.1", RankSettings(), disposable_state=lambda: [destination]),
+    )
     sender.send_checkpoint([1], 3, [state], timeout)
 
     destination.fill_(5.0)  # Still queued on the default stream when the transfer starts.

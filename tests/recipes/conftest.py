@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.rank_settings import RankSettings
+
 collect_ignore_glob = [] if Path(sys.prefix, "recipes").is_dir() else ["test_*.py"]
 
 
@@ -22,7 +24,7 @@ def titan() -> Any:
     from launcher.train import trainer
 
     torch.set_num_threads(1)
-    trainer.load_torchtitan(["--model.name=module:recipe"])
+    trainer.load_torchtitan(RankSettings.from_env(), ["--model.name=module:recipe"])
     from launcher.train.extras import titan4
 
     return titan4

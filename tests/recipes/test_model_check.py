@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.setting_layers import resolve_settings
 from launcher.preflight.torchtitan_check import run_model_check
 from tests.support.data_files import write_tokens
@@ -31,5 +32,5 @@ def test_model_check_of_recipe_reports_same_tensor_shapes_as_checkpoint(
 
     write_tokens(tmp_path / "tokens", range(200))
     arguments = recipe_flags(f"{RECIPES}.{recipe}", f"--training.dataset_path={tmp_path}")
-    saved = titan.TitanModel(titan.load_config(arguments), 0).weight_shapes()
-    assert check_model(arguments, gpu="")["tensors"] == saved
+    saved = titan.TitanModel(titan.load_config(arguments), 0, RankSettings()).weight_shapes()
+    assert check_model(arguments, RankSettings(), gpu="")["tensors"] == saved

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.rank_settings import RankSettings
 from tests.support.data_files import write_tokens
 from tests.support.recipes import RECIPES, recipe_flags
 
@@ -67,7 +68,7 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     write_tokens(tmp_path / "tokens", range(200))
     extra_flags = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]
     config = titan.load_config(recipe_flags(f"{RECIPES}.{recipe}", *extra_flags))
-    model = titan.TitanModel(config, 0)
+    model = titan.TitanModel(config, 0, RankSettings())
     model_config = config.recipe.model
     before = {
         name: local_shard(tensor).detach().clone() for name, tensor in hf_weights.unique_weights(model.module).items()

@@ -74,7 +74,7 @@ def serve(connection: Connection, folder: Path) -> None:
     os.environ.update({**Settings(compare_every=0).rank_env(), "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1"})
     from launcher.train import trainer
 
-    trainer.load_torchtitan()
+    trainer.load_torchtitan(RankSettings.from_env())
     import launcher.train.loop  # noqa: F401
     from launcher.train import titan
 

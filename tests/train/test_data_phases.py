@@ -97,8 +97,8 @@ def test_check_model_returns_same_weight_shapes_as_built_model(trainer: Make, fl
     from launcher.train.titan.model_rules import check_model
 
     arguments = [f"--job.config_file={CONFIG}", *flags]
-    saved = titan.TitanModel(titan.load_config(arguments), 0).weight_shapes()
-    assert check_model(arguments, gpu="")["tensors"] == saved
+    saved = titan.TitanModel(titan.load_config(arguments), 0, RankSettings()).weight_shapes()
+    assert check_model(arguments, RankSettings(), gpu="")["tensors"] == saved
 
 
 def test_read_contents_returns_step_digest_and_shapes_of_checkpoint(trainer: Make, tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
 
     def model(seed: int) -> Any:
         flags = [f"--job.config_file={CONFIG}", f"--debug.seed={seed}", *SMALL, *FLOAT8]
-        return titan.TitanModel(titan.load_config(flags), rank)
+        return titan.TitanModel(titan.load_config(flags), rank, RankSettings())
 
     def state(instance: Any) -> tuple[str, float]:
         return weight_hash(map(local_shard, instance.parameters())), instance.evaluate(samples).item()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.setting_layers import resolve_settings
 from launcher.preflight import torchtitan_check
 from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
@@ -32,7 +33,7 @@ def check_on_8_ranks(cpu: None) -> Iterator[Callable[..., dict[str, Any]]]:
 
     def check(*flags: str, config: str = "llama3.1-8b.toml", gpu: str = "h100") -> dict[str, Any]:
         file = f"--job.config_file={REPOSITORY / 'configs' / config}"
-        return check_model([file, "--debug.seed=0", *flags], gpu=gpu)
+        return check_model([file, "--debug.seed=0", *flags], RankSettings.from_env(), gpu=gpu)
 
     yield check
     dist.destroy_process_group()

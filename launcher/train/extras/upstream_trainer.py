@@ -12,6 +12,7 @@ from torchtitan import train
 from torchtitan.protocols.model_converter import build_model_converters
 from torchtitan.tools.utils import device_type
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.train.models import model_extensions
 from launcher.train.models.replica_model import ReplicaModel
@@ -99,8 +100,8 @@ def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *args: Any) 
 class UpstreamModel(TitanModel):
     """One rank's model shard and optimizer, which torchtitan's own trainer builds and steps."""
 
-    def __init__(self, config: JobConfig, local_rank: int) -> None:
-        """Connect the ranks and build the model and optimizer through `UpstreamTrainer`, ignoring ``local_rank``."""
+    def __init__(self, config: JobConfig, local_rank: int, settings: RankSettings) -> None:
+        """Connect the ranks and build the model and optimizer through `UpstreamTrainer`, using only ``config``."""
         ReplicaModel.__init__(self)
         self.config = config
         if device_type == "cpu":

@@ -37,22 +37,21 @@ class Link(NamedTuple):
     megabits: int = 0
 
 
-def is_interface_chosen_by_user() -> bool:
+def is_interface_chosen_by_user(settings: RankSettings) -> bool:
     """Return True if the user has set ``interface``, ``interfaces`` or GLOO_SOCKET_IFNAME for this rank."""
-    settings = RankSettings.from_env()
     if settings.interface or settings.interfaces:
         return True
     gloo_interface = os.environ.get("GLOO_SOCKET_IFNAME", "")
     return gloo_interface not in ("", network.gloo_interface_override(os.environ.get("SLURM_SUBMIT_HOST", "")))
 
 
-def offered_links(host: str) -> list[Link]:
+def offered_links(host: str, settings: RankSettings) -> list[Link]:
     """Return the addresses from which a peer may receive this rank's state, starting with the default, ``host``.
 
     Public addresses are omitted, because the transfer is not encrypted. Each local rank lists the other addresses in a
     different order, which spreads the ranks over equally fast interfaces.
     """
-    if is_interface_chosen_by_user():
+    if is_interface_chosen_by_user(settings):
         return [Link(host)]
     speeds = network.link_speeds()
     host_addresses = network.resolve_addresses(host)

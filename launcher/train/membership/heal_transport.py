@@ -201,6 +201,7 @@ class HealTransport(CheckpointTransport[Any]):
     def __init__(
         self,
         host: str,
+        settings: RankSettings,
         on_receive: Callable[[], None] = lambda: None,
         on_corruption: Callable[[str], object] = print,
         disposable_state: Callable[[], Sequence[torch.Tensor]] = tuple,
@@ -211,6 +212,7 @@ class HealTransport(CheckpointTransport[Any]):
 
         Args:
             host: The address at which other groups reach this rank.
+            settings: Provides the run's secret file and the user's choice of network interfaces.
             on_receive: Called before each incoming transfer.
             on_corruption: Called with a message if the received state is corrupt.
             disposable_state: Returns this rank's tensors, in the order in which they are sent, if a transfer may
@@ -219,13 +221,14 @@ class HealTransport(CheckpointTransport[Any]):
         if not has_ipv6():  # torchft's servers also require it.
             sys.exit(f"error: the kernel of {host} has no IPv6 support; boot it without ipv6.disable=1")
         self._host = host
+        self._settings = settings
         self._on_receive = on_receive
         self._on_corruption = on_corruption
         self._disposable_state = disposable_state
         self.has_partial_state = False
         """True if a transfer into this rank's own tensors has started and none has been verified since. The tensors
         must then not be used."""
-        path = RankSettings.from_env().secret_file
+        path = settings.secret_file
         self.secret = secret.read(Path(path)) if path else b""
         """The secret that a client must prove it has before it receives any state, or empty if the run has none."""
         self._failures = 0
@@ -279,7 +282,7 @@ class HealTransport(CheckpointTransport[Any]):
         """
         if self._stream is not None:
             torch.accelerator.synchronize()
-        offer = StateOffer(step, state_dict, heal_paths.offered_links(self._host))
+        offer = StateOffer(step, state_dict, heal_paths.offered_links(self._host, self._settings))
         with self._offered:
             self._offer = offer
             self._offered.notify_all()

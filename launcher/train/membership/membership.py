@@ -174,7 +174,7 @@ class Membership:
         host = settings.node_address or os.uname().nodename
         address = settings.rank_address or host
         self._heal_transport = HealTransport(
-            address, self.record_busy, self._heal_state.report_corruption, self._disposable_state
+            address, settings, self.record_busy, self._heal_state.report_corruption, self._disposable_state
         )
 
         manager = TrainerManager(
@@ -487,7 +487,7 @@ class Membership:
         may_be_behind = (
             self.quorum_id < 0 or is_alone or (self._lateness is not None and self._lateness.has_dropped_out)
         )
-        is_too_late = self._recorder.rank == 0 and may_be_behind and run_has_finished()
+        is_too_late = self._recorder.rank == 0 and may_be_behind and run_has_finished(self._settings)
         must_leave, too_late = max_over_ranks(self._stop_request.is_set, is_too_late)
         all_leave = self._vote_on_leaving(must_leave) if self._requests.leave else None
 
@@ -500,7 +500,7 @@ class Membership:
             is_first=is_first,
         )
         if facts.depends_on_cancellation:
-            (is_cancelled,) = max_over_ranks(run_is_cancelled())
+            (is_cancelled,) = max_over_ranks(run_is_cancelled(self._settings))
             facts = facts._replace(is_cancelled=bool(is_cancelled))
         return choose_departure(facts)
 

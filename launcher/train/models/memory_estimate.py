@@ -142,18 +142,19 @@ def estimate_gpu_memory(
     }
 
 
-def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, micro_batches: int) -> int:
+def require_host_memory(
+    parameters: int, config: JobConfig, settings: RankSettings, *, on_gpu: bool, micro_batches: int
+) -> int:
     """Return the number of groups for which to size the sums on the device, or raise `RankExit` without enough memory.
 
     Sums that are sized for one group's share free GPU memory, but a group that loses its peers then needs more host
     memory. If the node or the Slurm job's limit has no room for that, the result is 1.
 
-    Call this before allocating. The numbers of ranks, nodes and groups and the dtype of the sums come from the
-    environment.
+    Call this before allocating. The numbers of ranks and nodes come from the environment.
     """
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or "1")
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
-    groups = RankSettings.from_env().num_groups
+    groups = settings.num_groups
 
     available = host_memory_limit()
     for planned_groups in (groups, 1):
@@ -166,7 +167,7 @@ def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, mic
             micro_batches=micro_batches,
             groups=groups,
             planned_groups=planned_groups,
-            sums=sum_dtype(RankSettings.from_env().sums),
+            sums=sum_dtype(settings.sums),
         )
         if (needed := sum(needs.values())) <= available:
             return planned_groups
@@ -175,6 +176,7 @@ def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, mic
     raise out_of_memory_error(
         f"this model needs {needed / 2**30:.0f} GiB of memory on each node ({parts}), but {socket.gethostname()} has "
         f"{available / 2**30:.0f} GiB",
+        settings.method,
         "--checkpoint.no-enable" if config.checkpoint.enable else "",
         "a larger --training.local_batch_size" if num_host_sums(micro_batches) else "",
     )
@@ -192,7 +194,7 @@ def host_memory_limit() -> int:
 
 
 @contextlib.contextmanager
-def explain_gpu_oom(config: JobConfig) -> Iterator[None]:
+def explain_gpu_oom(config: JobConfig, method: str) -> Iterator[None]:
     """Convert a GPU out-of-memory error to a `RankExit` that suggests which settings to change."""
     try:
         yield
@@ -203,17 +205,17 @@ def explain_gpu_oom(config: JobConfig) -> Iterator[None]:
         flags = ["--activation_checkpoint.mode=full"] if config.activation_checkpoint.mode != "full" else []
         if config.training.local_batch_size > 1:
             flags.append("a smaller --training.local_batch_size")
-        raise out_of_memory_error(f"the model does not fit in GPU memory{capacity}", *flags) from error
+        raise out_of_memory_error(f"the model does not fit in GPU memory{capacity}", method, *flags) from error
 
 
-def out_of_memory_error(problem: str, *flags: str) -> RankExit:
+def out_of_memory_error(problem: str, method: str, *flags: str) -> RankExit:
     """Return a `RankExit` that reports ``problem`` and suggests how to make the model fit in memory.
 
     The first suggestion is more nodes per replica group, or a switch to HSDP if the method is DDP. The non-empty
     ``flags`` follow. Use this for a shortage that would recur on any node.
     """
     scale_up = "more nodes per replica group (--nodes-per-replica)"
-    if RankSettings.from_env().method == "ddp":  # With DDP, a group is always one GPU.
+    if method == "ddp":  # With DDP, a group is always one GPU.
         scale_up = "--method hsdp"
     advice = ", or ".join(filter(None, [scale_up, *flags]))
     return RankExit(f"error: {problem}; use {advice}", Cause.OUT_OF_MEMORY)

@@ -20,6 +20,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from launcher.checkpoints.hf_model import has_safetensors
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.data.batches import count_micro_batches
 from launcher.train import checkpoint as checkpoints
@@ -108,12 +109,12 @@ class ReplicaModel(ABC):
 
     # -- Setup -----------------------------------------------------------------------------------
 
-    def _require_memory(self) -> None:
+    def _require_memory(self, settings: RankSettings) -> None:
         """Raise `RankExit` if the model's estimated host memory exceeds this node's limit, or set `planned_groups`."""
         training = self.config.training
         count = count_micro_batches(training.global_batch_size, training.local_batch_size, self.dp_size)
         self.planned_groups = memory_estimate.require_host_memory(
-            self.num_parameters, self.config, on_gpu=self.device.type != "cpu", micro_batches=count
+            self.num_parameters, self.config, settings, on_gpu=self.device.type != "cpu", micro_batches=count
         )
 
     def _configure_fsdp_reduction(self, part: nn.Module) -> None:

@@ -17,6 +17,7 @@ import torch
 
 from launcher.common import network
 from launcher.common.protocol import secret
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.membership import heal_paths, heal_transport
 from launcher.train.membership.heal_paths import Link
 from launcher.train.membership.heal_transport import HealTransport
@@ -95,14 +96,14 @@ def expected_state() -> torch.Tensor:
 
 def offer(env: dict[str, str]) -> str:
     os.environ.update(env)
-    transport = HealTransport(DEFAULT)
+    transport = HealTransport(DEFAULT, RankSettings.from_env())
     transport.send_checkpoint([1], 5, expected_state(), UNUSED)
     return transport.metadata()
 
 
 def receive(metadata: str) -> str:
     """Heal, and return the address from which the state came."""
-    transport = HealTransport("10.97.0.2")
+    transport = HealTransport("10.97.0.2", RankSettings.from_env())
     assert transport.recv_checkpoint(0, metadata, 5, UNUSED).equal(expected_state())
     return transport.latest_download.address
 
@@ -182,11 +183,11 @@ def test_heal_sender_offers_default_and_private_addresses_and_spreads_ranks_over
 ) -> None:
     fast = {"10.1.0.1": 400_000, "10.2.0.1": 400_000}
     monkeypatch.setattr(network, "link_speeds", lambda: {"10.0.0.1": 1000, "10.3.0.1": 25_000, "11.0.0.1": 1, **fast})
-    monkeypatch.setattr(heal_paths, "is_interface_chosen_by_user", lambda: False)
+    monkeypatch.setattr(heal_paths, "is_interface_chosen_by_user", lambda settings: False)
     chosen = []
     for rank in range(4):
         monkeypatch.setenv("LOCAL_RANK", str(rank))
-        links = heal_paths.offered_links("10.0.0.1")
+        links = heal_paths.offered_links("10.0.0.1", RankSettings())
         assert links[0] == Link("10.0.0.1", 1000)
         assert {link.address for link in links[1:]} == {"10.3.0.1", *fast}
         chosen.append(heal_paths.choose_link(dict.fromkeys(links, 1e9)).address)

@@ -11,12 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch.distributed import TCPStore
 
 from launcher.common.protocol.exit_causes import RankExit
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.secret import NONCE_BYTES
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.membership import heal_transport
@@ -48,8 +50,8 @@ MAX_BLOCKED_SECONDS = 5.0
 def make_transport() -> Iterator[Callable[..., HealTransport]]:
     transports: list[HealTransport] = []
 
-    def make(*args: Any, **kwargs: Any) -> HealTransport:
-        transports.append(HealTransport(*args, **kwargs))
+    def make(host: str, *args: Any, secret_file: str = "", **kwargs: Any) -> HealTransport:
+        transports.append(HealTransport(host, RankSettings(secret_file=secret_file), *args, **kwargs))
         return transports[-1]
 
     yield make
@@ -360,16 +362,12 @@ def test_torchft_manager_heals_through_heal_transport(
     assert weights[1].equal(torch.full((1000,), 7.0))
 
 
-def test_heal_requires_run_secret(
-    make_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_heal_requires_run_secret(make_transport: Callable[..., HealTransport], tmp_path: Path) -> None:
     def transport_with_secret(secret: str) -> HealTransport:
         (tmp_path / "secret").write_text(secret)
-        monkeypatch.setenv("TFT_SECRET", str(tmp_path / "secret"))
-        return make_transport("127.0.0.1")
+        return make_transport("127.0.0.1", secret_file=str(tmp_path / "secret"))
 
     sender, authorized, unauthorized = map(transport_with_secret, ("s", "s", "x"))
-    monkeypatch.delenv("TFT_SECRET")
     sender.send_checkpoint([1], 5, state(), TORCHFT_TIMEOUT)
     assert receive(authorized, sender, 5)["replica"] == 3
     with pytest.raises(ConnectionError):
@@ -381,12 +379,30 @@ def test_heal_requires_run_secret(
     assert len(response) == 2 * NONCE_BYTES, "expected only a nonce and a proof, without any state"
 
 
+def test_trainer_passes_run_secret_to_its_heal_transport(
+    one_rank: None, trainer: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Without the secret, the transport would serve the weights to any client."""
+    (tmp_path / "secret").write_text("s")
+    monkeypatch.setenv("TFT_SECRET", str(tmp_path / "secret"))
+    monkeypatch.setenv("TORCHFT_LIGHTHOUSE", "unused")
+    manager_type = Mock()
+    monkeypatch.setattr("launcher.train.membership.membership.TrainerManager", manager_type)
+    monkeypatch.setattr("launcher.train.membership.membership.LighthouseWatcher", Mock())
+
+    trainer()._membership._create_manager()
+
+    transport = manager_type.call_args.kwargs["checkpoint_transport"]
+    transport.shutdown()
+    assert transport.secret == b"s"
+
+
 @pytest.fixture
 def make_local_transport() -> Iterator[Callable[..., HealTransport]]:
     transfers: list[HealTransport] = []
 
     def make(**options: Any) -> HealTransport:
-        transfers.append(HealTransport("127.0.0.1", **options))
+        transfers.append(HealTransport("127.0.0.1", RankSettings(), **options))
         return transfers[-1]
 
     yield make

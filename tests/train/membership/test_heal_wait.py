@@ -50,7 +50,7 @@ class Group:
         self._path = folder / f"{number}.jsonl"
         self._recorder = Recorder(str(self._path), replica=number, rank=0, attempt=1)
         self.waiter = HealWaiter(self._recorder, self.stop_request, RankSettings.from_env(), lambda: TIMEOUT)
-        self.gloo, self.transport = WatchedGlooGroup(timedelta(seconds=30)), HealTransport("127.0.0.1")
+        self.gloo, self.transport = WatchedGlooGroup(timedelta(seconds=30)), HealTransport("127.0.0.1", RankSettings())
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self.manager = TrainerManager(
             pg=self.gloo,

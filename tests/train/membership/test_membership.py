@@ -191,7 +191,7 @@ def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_i
         "if only this group must leave, the next quorum shows whether it is the last"
     )
 
-    monkeypatch.setattr("launcher.train.membership.membership.run_is_cancelled", lambda: True)
+    monkeypatch.setattr("launcher.train.membership.membership.run_is_cancelled", lambda settings: True)
     assert membership.decide_departure() is Departure.LEAVES_LAST
     membership.has_trained = False
     assert membership.decide_departure() is Departure.LEAVES, "a group that has not trained has nothing to save"
@@ -219,14 +219,14 @@ def test_group_that_starts_after_run_finished_leaves(trainer: Make, monkeypatch:
 
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(1, step=500))
     assert membership.decide_departure() is Departure.STAYS
-    monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda: True)
+    monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda settings: True)
     assert membership.decide_departure() is Departure.LEAVES
 
 
 def test_group_that_dropped_out_leaves_if_the_run_has_finished(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train.membership.departure import Departure
 
-    monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda: True)
+    monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda settings: True)
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(3, step=500))
     membership.quorum_id = 1
     membership._lateness = SimpleNamespace(has_dropped_out=False)

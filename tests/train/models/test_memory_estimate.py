@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from launcher.common.protocol.exit_causes import Cause
+from launcher.common.protocol.rank_settings import RankSettings
 from tests.support.paths import REPOSITORY
 from tests.support.short_training import CONFIG
 
@@ -161,12 +162,14 @@ def test_rank_exits_with_advice_if_node_has_too_little_host_memory(monkeypatch: 
     with pytest.raises(
         SystemExit, match=r"needs 98 GiB .* has 64 GiB; .*--nodes-per-replica.*--checkpoint.no-enable"
     ) as exit_info:
-        memory_estimate.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8)
+        memory_estimate.require_host_memory(LLAMA_8B, config(), RankSettings(), on_gpu=True, micro_batches=8)
     assert exit_info.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
-    memory_estimate.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
+    memory_estimate.require_host_memory(LLAMA_8B, config(saves=False), RankSettings(), on_gpu=True, micro_batches=8)
     with pytest.raises(SystemExit, match=r"partial gradient sums 96.*larger --training.local_batch_size"):
-        memory_estimate.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=64)
+        memory_estimate.require_host_memory(
+            LLAMA_8B, config(saves=False), RankSettings(), on_gpu=True, micro_batches=64
+        )
 
 
 @pytest.mark.parametrize(("available", "planned_groups"), [(162, 8), (161, 1)])
@@ -177,8 +180,9 @@ def test_gpu_memory_is_freed_only_if_the_host_could_hold_the_sums_of_a_group_tha
 
     monkeypatch.setattr(memory_estimate, "host_memory_limit", lambda: available * GIB)
     monkeypatch.setitem(os.environ, "LOCAL_WORLD_SIZE", "8")
-    monkeypatch.setitem(os.environ, "NUM_REPLICA_GROUPS", "8")
-    assert memory_estimate.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8) == planned_groups
+    settings = RankSettings(num_groups=8)
+    groups = memory_estimate.require_host_memory(LLAMA_8B, config(), settings, on_gpu=True, micro_batches=8)
+    assert groups == planned_groups
 
     on_gpu = [
         memory_estimate.estimate_gpu_memory(LLAMA_8B, config(), 0, ranks=8, micro_batches=8, groups=n) for n in (1, 8)
@@ -216,20 +220,19 @@ def test_gpu_oom_message_suggests_more_nodes_activation_checkpointing_or_smaller
     advice = (
         r"does not fit in GPU memory.*; use more nodes .*activation_checkpoint.mode=full, or a smaller .*batch_size$"
     )
-    with pytest.raises(SystemExit, match=advice) as exit_info, memory_estimate.explain_gpu_oom(config(rows=2)):
+    with pytest.raises(SystemExit, match=advice) as exit_info, memory_estimate.explain_gpu_oom(config(rows=2), "hsdp"):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
     assert exit_info.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
 
-def test_gpu_oom_advice_for_ddp_suggests_hsdp_instead_of_more_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_oom_advice_for_ddp_suggests_hsdp_instead_of_more_nodes() -> None:
     """`submit` rejects --nodes-per-replica with this method."""
     import torch
 
     from launcher.train.models import memory_estimate
 
-    monkeypatch.setenv("TFT_METHOD", "ddp")
     advice = r"in GPU memory( \(\d+ GiB\))?; use --method hsdp, or --activation_checkpoint.mode=full$"
-    with pytest.raises(SystemExit, match=advice), memory_estimate.explain_gpu_oom(config()):
+    with pytest.raises(SystemExit, match=advice), memory_estimate.explain_gpu_oom(config(), "ddp"):
         raise torch.OutOfMemoryError
 
 

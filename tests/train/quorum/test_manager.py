@@ -18,6 +18,7 @@ from torch.distributed import TCPStore
 from torchft import Manager
 from torchft.process_group import ProcessGroupWrapper
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.common.system import wait_until
 from launcher.train.exchange.gloo import WatchedGlooGroup
@@ -56,7 +57,7 @@ def single_rank_manager(address: str, **kwargs: Any) -> Iterator[TrainerManager]
         store_port=store.port,
         lighthouse_addr=address,
         replica_id="replica_0",
-        checkpoint_transport=HealTransport("127.0.0.1"),
+        checkpoint_transport=HealTransport("127.0.0.1", RankSettings()),
         **kwargs,
     )
 

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.step_layout import plan_layout
 from launcher.train import titan
 from launcher.train.extras.gpu_workloads.workload_types import GradientResult, MemoryResult, StepResult
@@ -34,7 +35,7 @@ def measure_memory(flags: Sequence[str], ranks: int, micro_batches: int) -> Memo
     config = titan.load_config(flags)
     length = config.training.seq_len
     try:
-        model = titan.TitanModel(config, 0)
+        model = titan.TitanModel(config, 0, RankSettings.from_env())
         sums = GradientSum(model.parameters(), micro_batches, exchange=None)  # type: ignore[arg-type]
         samples = torch.randint(model.model_args.vocab_size, (config.training.local_batch_size, length + 1))
         for _ in range(2):
@@ -64,7 +65,7 @@ def repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
     inductor_config.deterministic = os.environ.get("TORCHINDUCTOR_DETERMINISTIC") == "1"
 
     config = titan.load_config(flags)
-    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]))
+    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]), RankSettings.from_env())
     shape = config.training.local_batch_size, config.training.seq_len + 1
     samples = torch.randint(model.model_args.vocab_size, shape, generator=torch.Generator().manual_seed(model.dp_rank))
 
@@ -83,7 +84,7 @@ def repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
 def train_steps(flags: Sequence[str], steps: int, initial_weights: Path) -> list[StepResult]:
     """Train on one sample per rank and step, starting from ``initial_weights``, which is saved first if missing."""
     config = titan.load_config(flags)
-    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]))
+    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]), RankSettings.from_env())
     if (initial_weights / ".metadata").exists():
         model.load(initial_weights, weights_only=True)
     else:

@@ -15,6 +15,7 @@ from torchtitan.distributed.utils import init_distributed
 from torchtitan.tools.utils import device_module, device_type, get_local_device
 from torchtitan.training_engine import TrainingEngine
 
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.data import mix
 from launcher.train.extras.titan4 import hf_weights
@@ -35,7 +36,7 @@ class TitanModel(ReplicaModel):
 
     _expert_counts_name = EXPERT_TOKENS_SUFFIX.removeprefix(".")
 
-    def __init__(self, config: JobConfig, local_rank: int, *, dry_run: bool = False) -> None:
+    def __init__(self, config: JobConfig, local_rank: int, settings: RankSettings, *, dry_run: bool = False) -> None:
         """Connect the ranks of the replica group, and build this rank's model shard and optimizer.
 
         All ranks of the group must call this. It sets the device and initializes the process group.
@@ -58,7 +59,7 @@ class TitanModel(ReplicaModel):
             self.parts = [module]
             return
 
-        self._require_memory()
+        self._require_memory(settings)
         self.engine.initialize(hf_assets_path="")
         self.parts = self.engine.model_parts
         for part in self.parts:

@@ -12,6 +12,7 @@ from typing import Any
 from torchtitan.tools.utils import get_peak_flops
 
 from launcher.checkpoints.hf_model import has_safetensors
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.extras.titan4 import hf_weights
 from launcher.train.extras.titan4.recipe_model import TitanModel
 from launcher.train.extras.titan4.recipe_settings import load_config
@@ -21,7 +22,7 @@ from launcher.train.runtime.error_file import format_config_error
 TYPICAL_MFU = 0.35
 
 
-def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
+def check_model(flags: Sequence[str], settings: RankSettings, *, gpu: str) -> dict[str, Any]:
     """Initialize the process group, build a recipe's model without weights, and return its problems and estimates.
 
     An error while loading or building is returned as a problem. This is the counterpart of
@@ -29,7 +30,7 @@ def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
     """
     try:
         config = load_config(flags)
-        model = TitanModel(config, 0, dry_run=True)
+        model = TitanModel(config, 0, settings, dry_run=True)
     except (Exception, SystemExit) as error:
         return {"problems": [format_config_error(error)]}
 
