@@ -330,7 +330,7 @@ def test_hung_script_dumps_stacks_on_sigquit_and_exits_when_launcher_is_killed(t
 
             def shows_drill() -> bool:
                 os.kill(start["pid"], signal.SIGQUIT)
-                return "train/injected_faults.py" in (group.ranks / "stacks.0.txt").read_text()
+                return "train/runtime/injected_faults.py" in (group.ranks / "stacks.0.txt").read_text()
 
             assert wait_until(shows_drill, 30)
         finally:
