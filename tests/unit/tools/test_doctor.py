@@ -53,8 +53,10 @@ def test_doctor_reports_unreachable_slurm_as_unknown(settings: Settings) -> None
 
 def test_doctor_warns_about_distant_job_start_time() -> None:
     tomorrow = datetime.now() + timedelta(hours=20)
-    assert doctor.check_start_time(f"Job 7 to start at {tomorrow:%Y-%m-%dT%H:%M:%S} using 2 processors").status == OK
-    assert doctor.check_start_time("Job 7 to start at 2099-01-01T00:00:00 using 2 processors").status == WARNING
+    assert (
+        doctor.check_start_time(f"Slurm would start it at {tomorrow:%Y-%m-%dT%H:%M:%S} using 2 processors").status == OK
+    )
+    assert doctor.check_start_time("Slurm would start it at 2099-01-01T00:00:00 using 2 processors").status == WARNING
 
 
 def test_doctor_reports_how_many_groups_fit_and_fails_if_all_nodes_are_drained(settings: Settings) -> None:
