@@ -359,7 +359,8 @@ def lighthouse_up(
     detach: Annotated[
         bool,
         typer.Option(
-            "--detach", help="Run in the background. Without --port, use the next free port if 29510 is taken."
+            "--detach",
+            help="Run in the background. Without --port, use the next free port if another program has 29510.",
         ),
     ] = False,
 ) -> None:

@@ -307,7 +307,7 @@ class Settings(BaseModel):
     # Environment on the nodes.
     environment: ExpandedPath = setting(
         Path(".env"),
-        "Python environment for the tasks, on a shared file system; if the default does not exist, the launcher's "
+        "Python environment for the tasks, on a shared file system; if the default does not exist, the kit's "
         "own environment is used",
         "TFT_ENV",
     )

@@ -167,7 +167,7 @@ def test_hung_rank_is_killed_and_its_stacks_are_saved(live_run: LiveRun) -> None
     attempt = live_run.state.groups[1].attempt
     hang = live_run.recover_from(lambda: live_run.rank(1).send_signal(HANG))
     assert re.fullmatch(r"hang: rank 0 on worker-\d is in \w+\.py:\d+", hang.why)
-    assert "train/injected_faults.py" in (live_run.run.rank_log_dir(1, attempt) / "stacks.0.txt").read_text()
+    assert "runtime/injected_faults.py" in (live_run.run.rank_log_dir(1, attempt) / "stacks.0.txt").read_text()
     assert hang.survivor_stall_s < 40
 
 
