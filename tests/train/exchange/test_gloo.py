@@ -158,7 +158,7 @@ def test_exchange_warm_up_runs_without_peers_and_ignores_errors(works: bool, mon
 
     monkeypatch.setattr(members, "alltoall_base", send)
     exchange.warm_up([total])
-    assert sent == ([8, 8] if works else [8])
+    assert sent == ([8, 0] if works else [8])
     assert total.equal(torch.arange(8.0))
     assert members._pg is None, "the warm-up group is still connected"
 
