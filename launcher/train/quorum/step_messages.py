@@ -41,7 +41,6 @@ class HostResults(NamedTuple):
     """The values of `DeviceResults` in host memory."""
 
     loss: int
-    is_infinite: int
     checksum: int
     squared_norm: float
     expert_token_counts: NDArray[np.int64]
@@ -53,8 +52,6 @@ class DeviceResults:
 
     loss: torch.Tensor
     """This rank's contribution to the mean loss, in units of 1 / LOSS_SCALE. Integer sums are order-independent."""
-    is_infinite: torch.Tensor
-    """1 if any summed gradient on this rank is infinite or NaN, otherwise 0."""
     squared_norm: torch.Tensor
     """This rank's contribution to the squared gradient norm, as a float64."""
     checksum: torch.Tensor
@@ -64,11 +61,11 @@ class DeviceResults:
 
     def to_host(self) -> HostResults:
         """Copy the values to host memory in one transfer, waiting for the device."""
-        scalars = self.loss, self.is_infinite, self.checksum, self.squared_norm
+        scalars = self.loss, self.checksum, self.squared_norm
         row = torch.cat([*(scalar.flatten().view(torch.int64) for scalar in scalars), self.expert_token_counts])
         words = row.cpu().numpy()
-        loss, is_infinite, checksum, squared_norm = struct.unpack_from("3qd", words)
-        return HostResults(loss, is_infinite, checksum, squared_norm, words[len(scalars) :])
+        loss, checksum, squared_norm = struct.unpack_from("2qd", words)
+        return HostResults(loss, checksum, squared_norm, words[len(scalars) :])
 
 
 @dataclass(frozen=True, slots=True)

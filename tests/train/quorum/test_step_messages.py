@@ -18,12 +18,12 @@ pytestmark = pytest.mark.torch
 
 
 def test_device_results_are_copied_to_host_without_losing_precision() -> None:
-    loss, is_infinite, checksum = torch.tensor([-(2**62) - 1, 1, 2**63 - 1])
+    loss, checksum = torch.tensor([-(2**62) - 1, 2**63 - 1])
     norm = torch.tensor(0.1, dtype=torch.float64)
 
-    results = DeviceResults(loss, is_infinite, norm, checksum, torch.tensor([3, 4])).to_host()
+    results = DeviceResults(loss, norm, checksum, torch.tensor([3, 4])).to_host()
 
-    assert results[:4] == (-(2**62) - 1, 1, 2**63 - 1, 0.1)
+    assert results[:3] == (-(2**62) - 1, 2**63 - 1, 0.1)
     assert results.expert_token_counts.tolist() == [3, 4]
 
 
