@@ -18,7 +18,6 @@ import functools
 import math
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -27,32 +26,20 @@ OPTIMIZER_SECONDS = 0.010
 
 
 class IdleDevice:
-    """A modeled GPU that attributes its idle time to the phase that the training thread is in."""
+    """A modeled GPU that adds up its idle time."""
 
     def __init__(self, clock: Callable[[], float] = time.thread_time) -> None:
         self._clock = clock
         self._busy_until = self._since = clock()
-        self._phases = ["other"]
-        self._idle: defaultdict[str, float] = defaultdict(float)
-        self.idle_before_latest_micro_batch: dict[str, float] = {}
-        """Seconds per phase for which the device was idle between the starts of the last two micro-batches."""
+        self._idle = 0.0
+        self.idle_before_latest_micro_batch = 0.0
+        """Seconds for which the device was idle between the starts of the last two micro-batches."""
 
     def _account(self) -> None:
-        """Add the idle time since the previous call to the current phase."""
+        """Add the idle time since the previous call."""
         now = self._clock()
-        self._idle[self._phases[-1]] += max(0.0, now - max(self._since, self._busy_until))
+        self._idle += max(0.0, now - max(self._since, self._busy_until))
         self._since = now
-
-    @contextlib.contextmanager
-    def phase(self, name: str) -> Iterator[None]:
-        """Attribute the idle time in the block to ``name``."""
-        self._account()
-        self._phases.append(name)
-        try:
-            yield
-        finally:
-            self._account()
-            self._phases.pop()
 
     def enqueue(self, seconds: float) -> None:
         """Keep the device busy for ``seconds`` after the work that it already has."""
@@ -63,7 +50,7 @@ class IdleDevice:
     def micro_batch(self) -> Iterator[None]:
         """Publish the idle time since the previous micro-batch, and keep the device busy until the host waits."""
         self.enqueue(math.inf)
-        self.idle_before_latest_micro_batch, self._idle = dict(self._idle), defaultdict(float)
+        self.idle_before_latest_micro_batch, self._idle = self._idle, 0.0
         yield
 
     @contextlib.contextmanager
@@ -88,19 +75,18 @@ def wrap(owner: object, name: str, context: Callable[[], contextlib.AbstractCont
 
 
 def attach(device: IdleDevice) -> None:
-    """Patch all trainers in this process to drive ``device``, and to name the phases of a step."""
+    """Patch all trainers in this process to drive ``device``."""
     import torchft
     from torchtitan import train
     from torchtitan.components.optimizer import OptimizersContainer
     from torchtitan.distributed import utils
 
-    from launcher.train import loop, titan
+    from launcher.train import titan
     from launcher.train.quorum import step_messages
 
     @contextlib.contextmanager
     def optimizer_step() -> Iterator[None]:
-        with device.phase("optimizer launch"):
-            yield
+        yield
         device.enqueue(OPTIMIZER_SECONDS)
 
     wrap(titan.TitanModel, "forward_backward", device.micro_batch)
@@ -109,13 +95,3 @@ def attach(device: IdleDevice) -> None:
     wrap(torchft.ProcessGroupGloo, "errored", device.synchronized)  # torchft's NCCL group synchronizes here.
     wrap(step_messages.DeviceResults, "to_host", device.synchronized)
     wrap(utils, "_dist_reduce", device.synchronized)  # It ends with `item()`.
-
-    for owner, name, phase in (
-        (loop.Trainer, "_finish_gradients", "checks"),
-        (step_messages.InterGroupMessage, "all_reduce", "message between groups"),
-        (loop, "commit", "commit vote"),
-        (torchft.Manager, "should_commit", "commit vote"),
-        (titan.TitanModel, "clip_gradients", "clipping"),
-        (utils, "clip_grad_norm_", "clipping"),
-    ):
-        wrap(owner, name, functools.partial(device.phase, phase))

@@ -50,6 +50,7 @@ class Turns:
             self._benchmark.send(self._records)
             self._records = []
             self._steps = self._benchmark.recv()
+            self._previous_end = time.perf_counter()
 
 
 def run(

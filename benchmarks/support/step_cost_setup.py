@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
 
@@ -21,7 +20,6 @@ PLAIN_HSDP = System("Plain HSDP", has_replica_groups=False, titan_trainer="torch
 STOCK_TORCHFT = System("Stock torchft", titan_trainer="torchtitan.experiments.ft.train.FTTrainer")
 TORCHTITAN_TRAINER = System("`--trainer torchtitan`", trainer="torchtitan")
 BUILTIN_TRAINER = System("Built-in trainer")
-SYSTEMS = (PLAIN_HSDP, STOCK_TORCHFT, TORCHTITAN_TRAINER, BUILTIN_TRAINER)
 
 
 class Workload(NamedTuple):
@@ -46,7 +44,7 @@ class StepRecord(NamedTuple):
     """One rank's measurements of one step."""
 
     seconds: float
-    idle_seconds: Mapping[str, float]
-    """The time for which a GPU would have been idle before this step's micro-batch, by phase."""
+    idle_seconds: float
+    """The time for which a GPU would have been idle before this step's micro-batch."""
     peak_bytes: int
     """The highest resident memory of the process so far."""
