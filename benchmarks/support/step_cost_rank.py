@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
 import gc
 import importlib
@@ -25,6 +26,8 @@ from launcher.train import trainer
 
 #: Llama 3.1 8B on eight GPUs has 49 gradient buckets in 32 layers.
 BUCKETS_PER_LAYER = 1.5
+#: From ``<malloc.h>``.
+M_MMAP_THRESHOLD = -3
 
 
 class Turns:
@@ -62,6 +65,8 @@ def run(
     os.environ.update(env)
     sys.argv = [system.name, *flags]
     resize_model(workload)
+    if workload.returns_freed_memory:
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)
 
     device = idle_device.IdleDevice()
     idle_device.attach(device)

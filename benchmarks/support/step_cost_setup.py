@@ -30,6 +30,8 @@ class Workload(NamedTuple):
     seq_len: int
     is_one_fsdp_unit: bool = False
     """Whether FSDP shards the model as a whole. That saves CPU time in the passes, and changes nothing after them."""
+    returns_freed_memory: bool = False
+    """Whether freed tensors go back to the kernel. That is slower, but the resident memory then has no unused gaps."""
     ranks: int = 2
     """Ranks per group. torchtitan averages across torchft groups only if the model is sharded."""
 
