@@ -77,6 +77,15 @@ def test_drill_reports_unreached_stage_wrong_cause_and_loss_of_another_group() -
     assert other.startswith("replica 2 was also lost")
 
 
+@pytest.mark.parametrize(("kind", "passes"), [("leave-out", True), ("hang-in-data", False)])
+def test_only_the_drill_that_skips_a_collective_may_end_in_a_crash_without_a_blamed_rank(kind, passes) -> None:
+    state = training_state(2)
+    progress = DrillProgress(fault=FAULTS[kind], replica=1, rank=1, t=110.0)
+    add_event(state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGABRT")
+    progress.stage_seconds = dict(FAULTS[kind].stage_timeouts)
+    assert (drills.find_problems(progress, state, 700.0) == []) is passes
+
+
 def test_drill_skips_weight_check_if_script_reports_no_weights() -> None:
     progress = DrillProgress(fault=FAULTS["kill-rank"], replica=1, t=0.0, reports_weights=False)
     assert list(progress.pending_stages()) == list(FAULTS["kill-rank"].stage_timeouts)[:-1]
