@@ -1,0 +1,76 @@
+"""A pytest plugin that logs each test's outcome, and deselects the tests that the log lists as passed.
+
+It is idle unless `LOG_VARIABLE` is set, which ``tests/release_check.py`` does.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+LOG_VARIABLE = "RELEASE_CHECK_LOG"
+
+
+def read_outcomes(log: Path) -> dict[str, str]:
+    """Return the latest outcome of each test. A line that was cut off by an interruption is ignored."""
+    lines = log.read_text().rpartition("\n")[0].splitlines() if log.exists() else []
+    return dict(map(json.loads, lines))
+
+
+def passed_tests(log: Path) -> list[str]:
+    return [test for test, outcome in read_outcomes(log).items() if outcome == "passed"]
+
+
+def forget_all_but_passed(log: Path) -> None:
+    """Remove the tests that will run again from the log, because they may have been renamed."""
+    log.write_text("".join(f"{json.dumps([test, 'passed'])}\n" for test in passed_tests(log)))
+
+
+class Deselect:
+    """Deselects the tests that have passed."""
+
+    def __init__(self, passed: list[str]) -> None:
+        self.passed = passed
+
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        passed = set(self.passed)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in passed])
+        items[:] = [item for item in items if item.nodeid not in passed]
+
+
+class Resume(Deselect):
+    """Also writes the log, in pytest's main process."""
+
+    def __init__(self, log: Path) -> None:
+        super().__init__(passed_tests(log))
+        self._log = log
+        self._outcomes: dict[str, str] = {}
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node) -> None:
+        node.workerinput["passed"] = self.passed
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Log a test once its teardown has run or a phase has failed, so that an interrupted test runs again."""
+        if report.failed:
+            self._outcomes[report.nodeid] = "failed"
+        elif report.skipped or report.when == "call":
+            self._outcomes.setdefault(report.nodeid, report.outcome)
+        if report.nodeid in self._outcomes and (report.failed or report.when == "teardown"):
+            with self._log.open("a") as log:
+                print(json.dumps([report.nodeid, self._outcomes[report.nodeid]]), file=log)
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self.passed:
+            session.exitstatus = pytest.ExitCode.OK
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # Remove the variable, because some tests run pytest themselves.
+    if log := os.environ.pop(LOG_VARIABLE, ""):
+        config.pluginmanager.register(Resume(Path(log)))
+    elif passed := getattr(config, "workerinput", {}).get("passed"):
+        config.pluginmanager.register(Deselect(passed))
