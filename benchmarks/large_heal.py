@@ -1,4 +1,4 @@
-"""Compare the speed and extra memory of healing with torchft's HTTPTransport and with bare sockets.
+"""Compare the speed and extra memory of healing with torchft's transports and with bare sockets.
 
     python benchmarks/large_heal.py [--gigabytes 0.5 1 2] [--megabits 10000 0] [--repetitions 3] [--keep MACHINE]
 
@@ -28,9 +28,10 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import torch
 from torchft.checkpointing.http_transport import HTTPTransport
+from torchft.checkpointing.pg_transport import PGTransport
 
 from benchmarks.exchange import receive
-from benchmarks.support.links import Host, hosts
+from benchmarks.support.links import SUBNET, Host, hosts
 from benchmarks.support.results import keep
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.membership.heal_transport import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
@@ -40,7 +41,7 @@ ELEMENTS = 8 << 20
 #: The timeout argument of torchft's transport interface.
 TIMEOUT = timedelta(seconds=600)
 #: The transport of a restarted group, which is the only one that is measured at every size.
-IN_PLACE = "launcher, in place"
+IN_PLACE = "The kit, in place"
 #: Weights and Adam's two moments in float32.
 LLAMA_8B_GIGABYTES = 12 * 8.03
 PAUSE_INTRODUCTION = """\
@@ -48,9 +49,10 @@ The survivors pause a second time when a group rejoins, for as long as its heal 
 the training state. The last column extrapolates the largest transfer, for one node that receives the whole state."""
 METHOD = """\
 Median of {repetitions} transfers between two ranks, timed until the state is in the receiver's own tensors. Only the
-launcher's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
+kit's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
 state until the new one is verified. In training, all ranks of a group transfer their shards at the same time.
-The tensors are on the CPU. On GPUs, every transport also copies them through host memory, which is not measured."""
+The tensors are on the CPU. On GPUs, every TCP transport also copies them through host memory, which is not measured.
+PGTransport could use NCCL instead, but torchtitan 0.2.2 always uses HTTPTransport with `num_chunks=0`."""
 
 
 def memory(field: str) -> float:
@@ -61,7 +63,7 @@ def memory(field: str) -> float:
 
 
 class BareSockets:
-    """The upper bound: as many TCP streams as the launcher uses, from tensor to tensor, with no verification."""
+    """The upper bound: as many TCP streams as the kit uses, from tensor to tensor, with no verification."""
 
     def __init__(self, address: str, shards: list[torch.Tensor]) -> None:
         self._server = socket.create_server((address, 0))
@@ -93,6 +95,21 @@ class BareSockets:
         return self._state
 
 
+class GlooTransport:
+    """torchft's PGTransport over a gloo group, which is connected before the timing starts."""
+
+    def __init__(self, address: str, shards: list[torch.Tensor]) -> None:
+        sender = f"{SUBNET}.1"
+        store = torch.distributed.TCPStore(sender, 29500, 2, address == sender, TIMEOUT)
+        group = torch.distributed.ProcessGroupGloo(store, int(address != sender), 2, TIMEOUT)
+        self._transport = PGTransport(group, TIMEOUT, torch.device("cpu"), lambda: {"shards": shards})
+        self.metadata = self._transport.metadata
+        self.recv_checkpoint = self._transport.recv_checkpoint
+
+    def send_checkpoint(self, *arguments: object) -> None:
+        threading.Thread(target=self._transport.send_checkpoint, args=arguments, daemon=True).start()
+
+
 def http_transport(chunks: int, *_: object) -> Any:
     return HTTPTransport(TIMEOUT, chunks)
 
@@ -100,8 +117,9 @@ def http_transport(chunks: int, *_: object) -> Any:
 #: Each transport is created from a host address and that host's tensors.
 TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
     IN_PLACE: lambda address, shards: HealTransport(address, RankSettings(), disposable_state=lambda: shards),
-    "launcher, keeping the old state": lambda address, shards: HealTransport(address, RankSettings()),
-    **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8, 16)},
+    "The kit, keeping the old state": lambda address, shards: HealTransport(address, RankSettings()),
+    **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 8)},
+    "PGTransport, in place": GlooTransport,
     "bare sockets": BareSockets,
 }
 
@@ -126,7 +144,8 @@ def rank(pipe: Connection, host: Host, is_sender: bool, name: str, tensors: int)
     else:
         received = transport.recv_checkpoint(0, source, 1, TIMEOUT)
         for own, new in zip(shards, received["shards"], strict=True):
-            own.copy_(new)
+            if own.data_ptr() != new.data_ptr():
+                own.copy_(new)
         pipe.send(time.perf_counter() - started)
     pipe.recv()
     extra = memory("VmHWM") - before
@@ -191,7 +210,7 @@ def main() -> None:
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    head = ["transport", "seconds", "Gbit/s", "speed relative to the best HTTPTransport", "extra receiver memory (GB)"]
+    head = ["transport", "seconds", "Gbit/s", "speed relative to PGTransport", "extra receiver memory (GB)"]
     *smaller, gigabytes = sorted(options.gigabytes)
     results, lines = [], []
     sizes = [f"{size:g} GB" for size in (*smaller, gigabytes)]
@@ -202,7 +221,7 @@ def main() -> None:
         medians = measure(list(TRANSPORTS), gigabytes, megabits, options.repetitions)
         results += [{"transport": IN_PLACE, "megabits": megabits, **result} for result in in_place]
         results += [{"transport": name, "megabits": megabits, **result} for name, result in medians.items()]
-        baseline = min(result["seconds"] for name, result in medians.items() if name.startswith("HTTPTransport"))
+        baseline = medians["PGTransport, in place"]["seconds"]
         link = f"a {megabits / 1000:g} Gbit/s link" if megabits else "a link that only the CPU limits"
         times = [f"{result['seconds']:.2f} s" for result in (*in_place, medians[IN_PLACE])]
         calculated = LLAMA_8B_GIGABYTES * medians[IN_PLACE]["seconds"] / medians[IN_PLACE]["state_gb"]

@@ -9,23 +9,77 @@ shares the machine, so a result counts only if its own heartbeats were late by m
 from __future__ import annotations
 
 import argparse
+import multiprocessing
+import os
+import socket
 import sys
+import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.lighthouse_scale import process, run_supervisor
 from benchmarks.support.lighthouse_traffic import GroupSimulator
 
 #: How long the groups wait for one quorum, and the pause before the next request.
 QUORUM_TIMEOUT_SECONDS, PAUSE_SECONDS = 10.0, 0.5
+#: A long timeout keeps an overloaded simulator from losing groups.
+JOIN_TIMEOUT_MS = 120_000
+REPOSITORY = Path(__file__).parent.parent
+
+
+def run_supervisor(pipe: Connection, heartbeat_ms: int) -> None:
+    """Run a lighthouse and parse its output, as the supervisor does. Call this in a separate process."""
+    from launcher.common.events import append_events
+    from launcher.common.system import start_detached, terminate_processes
+    from launcher.lighthouse.relay import Relay
+    from launcher.lighthouse.server_output import ServerOutputReader
+
+    listener = ServerOutputReader(print)
+    log = Path(tempfile.mkstemp()[1])
+    flags = [f"--heartbeat_timeout_ms={heartbeat_ms}", f"--join_timeout_ms={JOIN_TIMEOUT_MS}"]
+    program = str(REPOSITORY / "launcher" / "lighthouse" / "server.py")
+    env = {**os.environ, "RUST_LOG": "info", "TZ": "UTC"}
+    server = start_detached([sys.executable, program, *flags], listener.write_fd, env)
+
+    try:
+        while listener.endpoint is None:
+            time.sleep(0.1)
+        relay = Relay(lambda: listener.endpoint and socket.create_connection(listener.endpoint))
+        pipe.send(("127.0.0.1", relay.port))
+
+        while pipe.recv():
+            events = [listener.events.get() for _ in range(listener.events.qsize())]
+            append_events(log, *events)
+            sizes = [len(event.get("members")) for event in events if event.kind == "membership"]
+            pipe.send(sizes)
+    finally:
+        terminate_processes([server], 5.0)
+        log.unlink()
+
+
+@contextmanager
+def start_supervisor(heartbeat_ms: int) -> Iterator[Connection]:
+    """Run `run_supervisor` in a separate process until the block exits, and yield the pipe to it."""
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = context.Pipe()
+    running = context.Process(target=run_supervisor, args=(theirs, heartbeat_ms))
+    running.start()
+    try:
+        yield ours
+    finally:
+        ours.send(False)
+        running.join(10)
+        running.kill()
 
 
 def measure(groups: int, heartbeat_ms: int, quorums: int) -> str:
     """Request ``quorums`` quorums for all groups, and return a row of the result table."""
-    with process(run_supervisor, heartbeat_ms) as (_, lighthouse):
-        _, address = lighthouse.recv()
+    with start_supervisor(heartbeat_ms) as lighthouse:
+        address = lighthouse.recv()
         simulator = GroupSimulator(address, groups)
         simulator.run_for(2.0)
         simulator.max_delay = slowest = 0.0
@@ -36,7 +90,7 @@ def measure(groups: int, heartbeat_ms: int, quorums: int) -> str:
             slowest = max(slowest, time.perf_counter() - started_at)
             simulator.run_for(PAUSE_SECONDS)
         lighthouse.send(True)
-        _, sizes = lighthouse.recv()
+        sizes = lighthouse.recv()
         simulator.close()
     omitted = groups - min(sizes, default=0)
     return f"| {groups} | {heartbeat_ms} | {omitted} | {slowest:.1f} | {simulator.max_delay:.2f} |"

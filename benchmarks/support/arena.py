@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import json
 import os
 import re
@@ -80,13 +79,6 @@ class Arena:
         text = re.sub(r"(?m)^SlurmdTimeout=.*", "SlurmdTimeout=300", conf.read_text())
         conf.write_text(re.sub(r"(?m)^MessageTimeout=.*", "MessageTimeout=10", text))
         self.sh("scontrol", "reconfigure")
-
-    def beside(self) -> Arena:
-        """Return a view of this sandbox with another lighthouse, for a concurrent run."""
-        other = copy.copy(self)
-        other.env = dict(self.env)
-        other._choose_lighthouse()
-        return other
 
     @contextlib.contextmanager
     def lighthouse(self, *flags: str) -> Iterator[None]:

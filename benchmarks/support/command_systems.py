@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import psutil
 
@@ -77,9 +76,6 @@ class CommandJob:
 
     def recovered_at(self, since: float) -> float | None:
         return first_new_step(self.progress.steps(), since)
-
-    def details(self, since: float) -> dict[str, Any]:
-        return {}
 
 
 class SubmittedJob(CommandJob):

@@ -108,22 +108,20 @@ class Group:
 class GroupSimulator:
     """Simulates many replica groups of one lighthouse in a single thread."""
 
-    def __init__(self, address: tuple[str, int], groups: int, first: tuple[str, int] | None = None) -> None:
-        """Connect all groups to ``address``. The first group connects to ``first`` instead, if given."""
+    def __init__(self, address: tuple[str, int], groups: int) -> None:
+        """Connect all groups to ``address``."""
         self._poll = select.epoll()
         self._groups: dict[int, Group] = {}
         self._heartbeat, self._quorum = _path("Heartbeat"), _path("Quorum")
         self._timeout = _literal("grpc-timeout", "60000000u")
         self.max_delay = 0.0
         """The longest delay of a heartbeat, in seconds."""
-        self.heartbeats = 0
-        self.answer_bytes = 0
         self.latencies: list[float] = []
         """The latency of each quorum request, in seconds."""
 
         now = time.perf_counter()
         for replica in range(groups):
-            sock = socket.create_connection((first or address) if replica == 0 else address)
+            sock = socket.create_connection(address)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setblocking(False)
 
@@ -196,7 +194,6 @@ class GroupSimulator:
             self.max_delay = max(self.max_delay, now - group.due)
             group.send(self._heartbeat, group.heartbeat)
             self._watch_unsent(group)
-            self.heartbeats += 1
             # Missed heartbeats are skipped.
             group.due = max(group.due + HEARTBEAT_SECONDS, now)
             self._next = (self._next + 1) % len(self._order)
@@ -231,7 +228,7 @@ class GroupSimulator:
                 self.latencies.append(time.perf_counter() - group.pending.pop(stream))
 
     def _frames(self, group: Group) -> Iterator[tuple[int, int, int, bytes]]:
-        """Yield the complete frames in a group's buffer. Data frames are counted and skipped."""
+        """Yield the complete frames in a group's buffer. Data frames are skipped."""
         buffer = group.buffer
         at = 0
         while len(buffer) - at >= 9:
@@ -241,7 +238,6 @@ class GroupSimulator:
             end = at + 9 + size
 
             if kind == _DATA:
-                self.answer_bytes += size
                 group.skip = max(0, end - len(buffer))
                 at = min(end, len(buffer))
                 continue

@@ -17,7 +17,7 @@ from benchmarks.support.arena import REPOSITORY
 
 RESULTS = REPOSITORY / "benchmarks" / "results"
 #: The sections of the results page, most important first. Other sections follow in alphabetical order.
-SECTION_ORDER = ("Goodput", "Recovery", "Step cost", "Soak", "False alarms", "Large heal", "Comeback")
+SECTION_ORDER = ("Goodput", "Step cost", "Soak", "False alarms", "Large heal", "Comeback")
 #: The paragraphs of the page's introduction that `describe_runs` writes.
 RUN_DESCRIPTION = re.compile(r"(?m)^Measured at commit .*\n*")
 

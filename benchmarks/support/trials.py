@@ -14,7 +14,7 @@ import shutil
 import statistics
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -45,9 +45,6 @@ class System(Protocol):
 
     def recovered_at(self, since: float) -> float | None:
         """Return when the victim's work resumed after a failure at ``since``, or None if it has not yet."""
-
-    def details(self, since: float) -> dict[str, Any]:
-        """Return further measurements of a completed recovery."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +99,7 @@ class Trial:
         """Wait for the recovery, add it to `results`, and return False if the job did not recover in time."""
         result: dict[str, Any] = {"system": self.system, "failure": self.failures[len(self.results)].name}
         if recovered_at := _wait_for_recovery(system, since, self.timeout_seconds):
-            result |= {"seconds": round(recovered_at - since, 2), **system.details(since)}
+            result["seconds"] = round(recovered_at - since, 2)
         else:
             result |= {"seconds": None, "timeout": self.timeout_seconds}
             print(system.cluster.log_tails())
@@ -129,12 +126,12 @@ def _wait_for_recovery(system: System, since: float, seconds: float) -> float | 
 
 
 @contextlib.contextmanager
-def production_cluster(nodes: int = NODES) -> Iterator[Cluster]:
+def production_cluster(nodes: int = NODES, slurm_settings: Mapping[str, object] | None = None) -> Iterator[Cluster]:
     """Start a cluster that has the debug dataset, and remove it on exit. Prints its logs after an error."""
     cluster = Cluster(nodes)
     try:
         shutil.copytree(REPOSITORY / "outputs/assets/debug", cluster.directory / "outputs/assets/debug")
-        cluster.start({}, short_timers=False, accounting=False, memory_mb=6000)
+        cluster.start(slurm_settings or {}, short_timers=False, accounting=False, memory_mb=6000)
         yield cluster
     except Exception:
         print(cluster.log_tails())
@@ -174,13 +171,13 @@ def format_cell(values: Sequence[float | None]) -> str:
     return "; ".join(parts) or "-"
 
 
-def format_table(results: Sequence[dict[str, Any]], systems: Sequence[str], key: str = "seconds") -> str:
-    """Format one measurement as a Markdown table, with a row per measured system and a column per failure."""
+def format_table(results: Sequence[dict[str, Any]], systems: Sequence[str]) -> str:
+    """Format the recovery times as a Markdown table, with a row per measured system and a column per failure."""
     failures = list(dict.fromkeys(result["failure"] for result in results))
     rows = [["", *failures], ["---"] * (1 + len(failures))]
     for system in systems:
         own = [result for result in results if result["system"] == system]
         if own:
-            cells = [format_cell([one.get(key) for one in own if one["failure"] == name]) for name in failures]
+            cells = [format_cell([one["seconds"] for one in own if one["failure"] == name]) for name in failures]
             rows.append([system, *cells])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)

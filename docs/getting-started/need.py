@@ -92,11 +92,15 @@ def print_tables(gpus: list[int], assumed: Assumptions) -> None:
 
 def print_break_even(assumed: Assumptions) -> None:
     """Print the sizes from which replica groups lose less than plain HSDP, on InfiniBand."""
-    print("| Batch size | Replacement node after | Untuned | Tuned, with spare nodes |", "|---" * 4 + "|", sep="\n")
-    for batch, factor in BATCH_FACTORS.items():
+    print("| Batch | Replacement node after | Untuned | Tuned, with spare nodes |", "|---" * 4 + "|", sep="\n")
+    batches = [(label, factor, False) for label, factor in BATCH_FACTORS.items()]
+    for batch, factor, is_elastic in [*batches, ("default, elastic", 1, True)]:
         for replacement, minutes in REPLACEMENT_MINUTES.items():
             waiting = replace(assumed, queue=minutes)
-            sizes = (lost_time.break_even_nodes(waiting, factor, is_tuned=is_tuned) for is_tuned in (False, True))
+            sizes = (
+                lost_time.break_even_nodes(waiting, factor, is_tuned=is_tuned, is_elastic=is_elastic)
+                for is_tuned in (False, True)
+            )
             cells = [f"{GPUS_PER_NODE * nodes:,} GPUs" if nodes else f"Not up to {MAX_GPUS:,} GPUs" for nodes in sizes]
             print(f"| {batch} | {replacement} | {' | '.join(cells)} |")
 

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from launcher.data.batch_schedule import elastic_size
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
 from launcher.extras.estimates.step_time import (
     BACKWARD_FRACTION,
@@ -84,6 +85,8 @@ class Scenario:
     gigabytes_per_second: float = math.inf
     """Bandwidth per node."""
     overlaps: bool = True
+    is_elastic: bool = False
+    """Whether the batch of replica groups shrinks while groups are missing."""
 
     @property
     def step(self) -> StepCostModel:
@@ -203,8 +206,8 @@ def replica_group_failure_loss(scenario: Scenario) -> float:
 
 
 def _steps_per_second(scenario: Scenario, spares: int) -> float:
-    """Return the mean step rate of replica groups, whose survivors share the whole batch while groups are missing."""
-    nodes, assumed, step, network = scenario.nodes, scenario.assumed, scenario.step, scenario.network
+    """Return the mean number of full batches that replica groups train per second, including failures."""
+    nodes, assumed, step = scenario.nodes, scenario.assumed, scenario.step
     rate = assumed.failures_per_minute(nodes)
     start = assumed.broken * assumed.start + (1 - assumed.broken) * assumed.again
 
@@ -213,19 +216,34 @@ def _steps_per_second(scenario: Scenario, spares: int) -> float:
         for starting, other_chance in _poisson(rate * start, limit=step.groups):
             missing[max(0, broken - spares) + starting] += chance * other_chance
     mean = sum(
-        chance / replace(step, groups=step.groups - count).seconds(network)
+        chance * _batches_per_second(scenario, step.groups - count)
         for count, chance in missing.items()
         if count < step.groups and chance >= MIN_PROBABILITY
     )
     return mean / (1 + rate * assumed.pause)
 
 
-def break_even_nodes(assumed: Assumptions, batch_factor: int, *, is_tuned: bool) -> int | None:
+def _batches_per_second(scenario: Scenario, groups: int) -> float:
+    """Return the rate at which ``groups`` surviving groups train, in full batches per second."""
+    full = scenario.step
+    step = replace(full, groups=groups)
+    if scenario.is_elastic:
+        step = step.with_batch(elastic_size(full.micro_batches, groups, full.groups))
+    return step.micro_batches / full.micro_batches / step.seconds(scenario.network)
+
+
+def break_even_nodes(
+    assumed: Assumptions, batch_factor: int, *, is_tuned: bool, is_elastic: bool = False
+) -> int | None:
     """Return the first of `COMPARED_NODE_COUNTS` from which replica groups always lose less than HSDP, or else None."""
     smallest = None
     for nodes in reversed(COMPARED_NODE_COUNTS):
         scenario = Scenario(
-            nodes=nodes, assumed=assumed, batch_factor=batch_factor, gigabytes_per_second=assumed.network
+            nodes=nodes,
+            assumed=assumed,
+            batch_factor=batch_factor,
+            gigabytes_per_second=assumed.network,
+            is_elastic=is_elastic,
         )
         if replica_group_loss(scenario, is_tuned=is_tuned) >= hsdp_loss(scenario, is_tuned=is_tuned):
             break

@@ -5,6 +5,7 @@ The hashes go to ``weights-<group>-<rank>`` in the output directory. Each group 
 
 import os
 import signal
+import time
 from pathlib import Path
 
 from benchmarks import titan_on_cpu
@@ -29,10 +30,10 @@ def train_step(trainer, batches):
         file.with_suffix(".crashed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
     original_step(trainer, batches)
+    time.sleep(0.2)
     with file.open("a") as hashes:
         print(trainer.step, weight_hash(trainer.model_parts[0].parameters()), file=hashes)
 
 
 FTTrainer.train_step = train_step
-titan_on_cpu.pad_steps(FTTrainer, 0.2)
 main(FTTrainer)

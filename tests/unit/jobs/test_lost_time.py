@@ -5,6 +5,7 @@ import math
 import re
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -46,7 +47,8 @@ def test_lost_time_script_runs_with_only_the_standard_library(tmp_path):
 def test_host_overhead_in_step_time_model_matches_step_cost_benchmark():
     results = json.loads((REPOSITORY / "benchmarks" / "results" / "step_cost.json").read_text())["groups"]
     extra_ms = max(
-        result["Built-in trainer"]["idle_ms"] - result["Plain HSDP"]["idle_ms"] for result in results.values()
+        idle["Built-in trainer"][1] - idle["Plain HSDP"][1]
+        for idle in (each["idle_quartiles_ms"] for each in results.values())
     )
     assert math.ceil(extra_ms) / 1000 == step_time.HOST_SECONDS
 
@@ -80,6 +82,14 @@ def test_lost_time_script_explains_the_cost_of_an_uneven_batch():
     output = run_script("--gpus=48").stdout
     assert read_percentages(output, "InfiniBand, default | Replica groups") == [34]
     assert "6 replica groups cannot share the default 8 micro-batches evenly" in output
+
+
+@pytest.mark.parametrize(("groups", "elastic", "fixed"), [(8, 1, 1), (7, 7 / 8, 1 / 2), (3, 3 / 8, 1 / 3)])
+def test_lost_time_model_keeps_all_surviving_groups_busy_only_with_an_elastic_batch(groups, elastic, fixed):
+    scenario = Scenario(nodes=8, assumed=Assumptions(compute=1e4))
+    for is_elastic, throughput in ((True, elastic), (False, fixed)):
+        rate = lost_time._batches_per_second(replace(scenario, is_elastic=is_elastic), groups)
+        assert rate * scenario.step.seconds(scenario.network) == pytest.approx(throughput, rel=1e-3)
 
 
 def test_lost_time_of_tuned_setup_never_exceeds_that_of_default_setup():

@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.support import results
-from benchmarks.support.sample_log import first_training_times
-from benchmarks.support.torchft_systems import parse_titan_commits
+from benchmarks.support.step_log import Process, lost_seconds, read_steps
 from benchmarks.support.trials import format_cell
 from launcher.tools.gpu_check.script_progress import ScriptProgress
 
@@ -102,34 +101,38 @@ def test_benchmark_progress_ignores_partial_line_and_keeps_highest_step_after_ro
     assert progress.latest_step == 15
 
 
-def test_successful_commits_of_rank_0_are_read_from_a_torchtitan_log(tmp_path: Path) -> None:
-    line = (
-        "[rank0]:[titan] 1970-01-01 00:01:40,250 - torchft.manager - INFO - "
-        "[torchtitan_ft_0:d0a0270f-1ef5/0 - step 52] should_commit=True enough_replicas=True, errored=None\n"
-    )
-    log = tmp_path / "0.log"
-    log.write_text(line + line.replace("/0 - step", "/1 - step") + line.replace("commit=True", "commit=False"))
-    assert parse_titan_commits(log) == [(100.25, "d0a0270f-1ef5")]
+def write_step_log(path, *lines):
+    """Write a rank's log from tuples of time, step, rank and samples. The rank was killed during its last line."""
+    path.write_text("".join(f"{json.dumps(line)}\n" for line in lines) + "[99.0, ")
 
 
-def test_sample_repeated_after_rollback_counts_once_with_its_earliest_timestamp(tmp_path: Path) -> None:
-    (tmp_path / "worker-0-7").write_text("1.0 aa\n2.0 bb\n3.0 c")  # The rank was killed while it wrote the last line.
-    (tmp_path / "worker-0-9").write_text("8.0 bb\n9.0 cc\n")
-    assert first_training_times(tmp_path) == [1.0, 2.0, 9.0]
+def test_step_repeated_after_rollback_counts_once_and_its_time_is_lost(tmp_path):
+    write_step_log(tmp_path / "worker-0-7", (0, 1, 0, ["a"]), (4, 2, 0, ["b"]))
+    write_step_log(tmp_path / "worker-0-9", (20, 2, 0, ["other data"]), (24, 3, 0, ["c"]))
+    steps = read_steps(tmp_path)
+    assert [(step.t, step.samples) for step in steps] == [(0, {"a"}), (4, {"b"}), (24, {"c"})]
+    assert steps[-1].processes == {0: Process("worker-0", 9)}
+    assert lost_seconds(steps, samples_per_second=1 / 4) == 16
+
+
+@pytest.mark.parametrize(("counts_first_steps", "lost"), [(True, 2), (False, 4)])
+def test_samples_of_a_missing_or_healing_group_count_as_lost_time(tmp_path, counts_first_steps, lost):
+    write_step_log(tmp_path / "worker-0-7", *((4 * step, step, 0, [f"a{step}"]) for step in range(4)))
+    write_step_log(tmp_path / "worker-1-7", (8, 2, 1, ["b2"]), (12, 3, 1, ["b3"]))
+    assert lost_seconds(read_steps(tmp_path, counts_first_steps=counts_first_steps), samples_per_second=2 / 4) == lost
 
 
 @pytest.mark.torch
-def test_goodput_benchmark_attributes_lost_training_time_to_the_preceding_failure() -> None:
-    from benchmarks import goodput
+def test_goodput_curve_charges_step_time_saves_failures_and_rollbacks():
+    from benchmarks.support.goodput_report import FAILURE_SHARES, calculate_goodput
+    from benchmarks.support.scaled_systems import FIXED, HSDP
 
-    schedule = goodput.make_schedule(seed=1)[:3]
-    lead_in, first, second = (period.failure.name for period in schedule)
-    schedule = [period._replace(seconds=20) for period in schedule]
-    # Six samples every four seconds, except for a pause from 24 s to 36 s. The last steps are after the schedule's end.
-    times = [100.0 + t for t in range(1, 70, 4) if not 24 < t < 36 for _ in range(6)]
-    result = goodput.summarize("system", times, 100.0, schedule)
-    assert result["lost_seconds"] == {lead_in: 0, first: 12, second: 0}
-    assert (result["goodput"], result["tokens"]) == (0.8, 12 * 6 * 128)
+    lost = {**dict.fromkeys(FAILURE_SHARES, 36), "Save": 18}
+    records = [{"system": system.name, "step_seconds": [5.0], "lost_seconds": lost} for system in (FIXED, HSDP)]
+    assert calculate_goodput(records, FIXED, 0) == calculate_goodput(records, HSDP, 0) == pytest.approx(0.8 / 1.01)
+    assert calculate_goodput(records, FIXED, 1) == pytest.approx(0.8 / 1.02)
+    # The best interval is 360 s. Saves and rollbacks each take 5% then.
+    assert calculate_goodput(records, HSDP, 1) == pytest.approx(0.8 / 1.11)
 
 
 def test_benchmark_table_cell_shows_median_range_run_count_and_runs_without_recovery() -> None:

@@ -1,0 +1,32 @@
+"""The dimensions of the scale model of the Llama 3.1 8B job, which ``goodput.py`` shares with its ranks.
+
+The durations are those that the cost model calculates for four H100 nodes with InfiniBand, except that a step takes 4 s
+instead of 2.7 s.
+"""
+
+GROUPS = 4
+#: With one rank per group, torchtitan 0.2.2 does not exchange gradients between the groups.
+RANKS_PER_GROUP = 2
+#: The default batch has eight micro-batches of one sample per rank.
+SAMPLES_PER_RANK = 2
+SAMPLES_PER_STEP = GROUPS * RANKS_PER_GROUP * SAMPLES_PER_RANK
+SAMPLE_SECONDS = 2.0
+#: The step of a system without any overhead.
+STEP_SECONDS = SAMPLES_PER_RANK * SAMPLE_SECONDS
+
+#: Each node sends 48 GB of gradients at 320 GB/s.
+EXCHANGE_SECONDS = 0.15
+#: A heal or a checkpoint load moves 96 GB into one node, over IP at 7 GB/s.
+HEAL_SECONDS = 14.0
+#: The time for which a save stops training.
+SAVE_SECONDS = 5.0
+#: The state that each GPU of the 8B job holds, from which the kit estimates the cost of a heal.
+REAL_STATE_BYTES_PER_RANK = 12e9
+
+DIM, LAYERS, VOCABULARY, SEQUENCE_LENGTH = 64, 4, 2048, 32
+#: A layer has about 13 DIM² float32 weights.
+LAYER_WEIGHTS = 13 * DIM**2
+GRADIENT_BYTES = 4 * (LAYERS * LAYER_WEIGHTS + 2 * VOCABULARY * DIM)
+LINK_BYTES_PER_SECOND = 2 * (GROUPS - 1) / GROUPS * GRADIENT_BYTES / EXCHANGE_SECONDS
+#: One link carries both gradients and heals, so a buffer without gradients enlarges each rank's state.
+BALLAST_BYTES = int((HEAL_SECONDS * LINK_BYTES_PER_SECOND - 3 * GRADIENT_BYTES) / RANKS_PER_GROUP)

@@ -1,0 +1,149 @@
+"""Run the scale model of the 8B job on a production-like cluster, disturb it, and measure the time that it loses."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import statistics
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, NotRequired, TypedDict
+
+from benchmarks.support import scale
+from benchmarks.support.scaled_systems import System
+from benchmarks.support.step_log import Process, Step, lost_seconds, read_steps
+from benchmarks.support.trials import production_cluster
+from tests.production_cluster.cluster import Cluster
+from tests.support.waiting import eventually
+
+SPARE_NODES = 2
+STALL_SECONDS = 10
+#: The failure-free steps that are timed, after those in which the machine is still busy with the startup.
+TIMED_STEPS, UNTIMED_STEPS = 5, 3
+#: A system has recovered once all ranks have trained this many full steps in a row.
+RECOVERED_STEPS = 2
+RECOVERY_TIMEOUT_SECONDS = 600
+
+
+class Record(TypedDict):
+    """The measurements of one run."""
+
+    system: str
+    seed: int
+    step_seconds: list[float]
+    """The durations of steps without failures."""
+    lost_seconds: dict[str, float]
+    """The training time that each event cost, by its name."""
+    mixed: NotRequired[MixedRecord]
+
+
+class MixedRecord(TypedDict):
+    """The outcome of a series of events that did not wait for recoveries."""
+
+    events: list[str]
+    seconds: float
+    samples: int
+
+
+class Event(NamedTuple):
+    """Something that costs training time. It happens to the last rank of a group other than the first."""
+
+    name: str
+    inject: Callable[[ScaledRun, Process], object]
+    is_fatal: bool = True
+    """Whether the rank's process must be replaced. Otherwise, no process may be."""
+
+
+def _stall(seconds: float) -> Callable[[ScaledRun, Process], object]:
+    return lambda run, victim: run.cluster.put(f"requests/stall-{victim.host}-{victim.pid}", str(seconds))
+
+
+KILL = Event("Rank killed", lambda run, victim: run.cluster.run(f"kill -KILL {victim.pid}", on=victim.host))
+HANG = Event("Rank hung", _stall(1e6))
+NODE_DOWN = Event(
+    "Node marked down",
+    lambda run, victim: run.cluster.root(f"scontrol update nodename={victim.host} state=down reason=benchmark"),
+)
+POWER_LOSS = Event("Power loss", lambda run, victim: run.cluster.power_off(victim.host))
+STALL = Event(f"Stall of {STALL_SECONDS} s", _stall(STALL_SECONDS), is_fatal=False)
+SAVE = Event("Save", lambda run, victim: run.request_save(), is_fatal=False)
+
+
+def is_full(step: Step) -> bool:
+    return len(step.samples) == scale.SAMPLES_PER_STEP and len(step.processes) == scale.GROUPS * scale.RANKS_PER_GROUP
+
+
+class ScaledRun:
+    """A system that trains the scale model."""
+
+    def __init__(self, system: System, cluster: Cluster) -> None:
+        """Submit the job, throttle the links once it trains, and time steps without failures."""
+        self.system = system
+        self.cluster = cluster
+        self._victims = itertools.cycle(range(2 * scale.RANKS_PER_GROUP - 1, scale.GROUPS * scale.RANKS_PER_GROUP, 2))
+        self._saved_step = 0
+        cluster.run("mkdir ~/steps ~/requests")
+        system.submit(cluster)
+        # Stock torchft starts by healing all groups from one, which would exceed its timeout on a throttled link.
+        self.wait_for_full_steps(1, after=0.0)
+        limit = f"tbf rate {scale.LINK_BYTES_PER_SECOND:.0f}bps burst 64kb latency 100ms"
+        for worker in cluster.workers:
+            cluster.root(f"tc qdisc add dev eth0 root {limit}", on=worker)
+
+        steps = self.wait_for_full_steps(UNTIMED_STEPS + TIMED_STEPS, after=time.time())[-TIMED_STEPS - 1 :]
+        self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]
+
+    def steps(self) -> list[Step]:
+        return read_steps(self.cluster.home / "steps", counts_first_steps=self.system.counts_first_steps)
+
+    def wait_for_full_steps(self, count: int, after: float, without: Process | None = None) -> list[Step]:
+        """Wait until the last ``count`` steps are full, later than ``after`` and lack a process. Return all steps."""
+
+        def is_recovered(step: Step) -> bool:
+            return is_full(step) and step.t > after and without not in step.processes.values()
+
+        def recovered_steps() -> list[Step]:
+            steps = self.steps()
+            return steps if sum(map(is_recovered, steps[-count:])) == count else []
+
+        steps: list[Step] = eventually(recovered_steps, RECOVERY_TIMEOUT_SECONDS, f"{self.system.name} trains", 0.2)
+        return steps
+
+    def lost_seconds(self, steps: Sequence[Step]) -> float:
+        """Return the time that ``steps`` lost against this system's own failure-free steps."""
+        return lost_seconds(steps, scale.SAMPLES_PER_STEP / statistics.median(self.step_seconds))
+
+    def request_save(self) -> None:
+        """Make the system save after the running step, which must have only just started."""
+        self._saved_step = self.steps()[-1].number + 1
+        self.cluster.put(f"requests/save-{self._saved_step}")
+
+    def inject(self, event: Event) -> Process:
+        """Inject an event into the next group that is training, and return the affected process."""
+        processes = self.steps()[-2].processes  # Some ranks may not have logged the latest step yet.
+        victim = next(processes[rank] for rank in self._victims if rank in processes)
+        event.inject(self, victim)
+        return victim
+
+    def measure(self, event: Event, phase: float) -> float:
+        """Inject an event after the fraction ``phase`` of the running step, and return the seconds that it costs.
+
+        The result excludes the completed steps that a rollback repeats, which depend on the checkpoint interval.
+        Raises RuntimeError if a harmless event causes a restart, because the system's timeouts are then too short.
+        """
+        before = self.steps()[-1]
+        time.sleep(max(0.0, before.t + phase * scale.STEP_SECONDS - time.time()))
+        victim = self.inject(event)
+        steps = self.wait_for_full_steps(RECOVERED_STEPS, time.time(), victim if event.is_fatal else None)
+        if not event.is_fatal and steps[-1].processes != before.processes:
+            raise RuntimeError(f"{self.system.name} restarted a rank after the harmless event {event.name!r}")
+        repeated_steps = before.number - self._saved_step if event.is_fatal and self.system.rolls_back else 0
+        lost = self.lost_seconds([step for step in steps if step.t >= before.t])
+        return round(lost - repeated_steps * statistics.median(self.step_seconds), 1)
+
+
+@contextlib.contextmanager
+def start_run(system: System) -> Iterator[ScaledRun]:
+    """Start a cluster for one run of a system, and remove it on exit."""
+    with production_cluster(system.nodes + SPARE_NODES, {"SlurmdTimeout": system.node_timeout_seconds}) as cluster:
+        yield ScaledRun(system, cluster)

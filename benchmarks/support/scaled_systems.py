@@ -1,0 +1,134 @@
+"""Submit the scale model of the 8B job under each system that ``goodput.py`` compares.
+
+Stock torchft follows the upstream guides:
+
+- the trainer: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
+- the lighthouse, and a loop that resubmits missing groups:
+  https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from benchmarks.support.command_systems import SKIP_REQUEUE_DELAY
+from benchmarks.support.scale import GROUPS, RANKS_PER_GROUP, SAMPLES_PER_RANK, SAMPLES_PER_STEP, SEQUENCE_LENGTH
+from tests.production_cluster.cluster import Cluster
+
+#: The baselines' timeout within a job, which must outlast the harmless stall.
+COLLECTIVE_TIMEOUT_SECONDS = 11
+#: Stock torchft's timeout between groups, which must also outlast a heal.
+ALL_REDUCE_TIMEOUT_SECONDS = 16
+#: The kit's default. torchft's is 5 s.
+HEARTBEAT_TIMEOUT_MS = 1500
+JOIN_TIMEOUT_MS = 2000
+
+MODEL_FLAGS = (
+    "--experimental.custom_import=benchmarks.workloads.scale_model --model.flavor=scale --metrics.log_freq=10 "
+    f"--training.seq_len={SEQUENCE_LENGTH} --training.steps=1000000 --checkpoint.enable"
+)
+#: The debug config has shorter timeouts than the 8B config.
+KIT_FLAGS = (
+    f"{MODEL_FLAGS} --training.global_batch_size={SAMPLES_PER_STEP} "
+    "--fault_tolerance.process_group_timeout_ms=30000 --comm.init_timeout_seconds=300"
+)
+#: The baselines compute a step as one micro-batch, because torchtitan would exchange gradients after each one.
+TITAN_PROGRAM = (
+    f"benchmarks/titan_on_cpu.py {MODEL_FLAGS} --model.name=llama3 --training.dataset=debug "
+    "--model.hf_assets_path=outputs/assets/debug/tokenizer --training.mixed_precision_param=float32 "
+    f"--training.local_batch_size={SAMPLES_PER_RANK} --parallelism.data_parallel_shard_degree={RANKS_PER_GROUP} "
+    f"--comm.train_timeout_seconds={COLLECTIVE_TIMEOUT_SECONDS} --activation_checkpoint.mode=none "
+    f"--comm.init_timeout_seconds={COLLECTIVE_TIMEOUT_SECONDS} --comm.trace_buf_size=0"
+)
+#: Without the last variable, restarted ranks often fail to rendezvous on torch 2.13.
+TORCHRUN = (
+    "env OMP_NUM_THREADS=1 TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 python -m benchmarks.support.forking_torchrun "
+    f"--run-path --start-method=fork --max_restarts=100 --nproc_per_node={RANKS_PER_GROUP} --rdzv_backend=c10d"
+)
+
+TORCHFT_JOB = f"""#!/bin/bash
+#SBATCH --exclusive --mem=0 --no-requeue --open-mode=append
+export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCHFT_QUORUM_RETRIES=20 REPLICA_GROUP_ID=$1
+{TORCHRUN} --rdzv_endpoint=localhost:0 {TITAN_PROGRAM} --job.dump_folder=$HOME/dump/$1 \\
+    --job.custom_config_module=torchtitan.components.ft.config --checkpoint.no-enable-ft-dataloader-checkpoints \\
+    --fault_tolerance.enable --fault_tolerance.replica_id=$1 --fault_tolerance.group_size={GROUPS} \\
+    --fault_tolerance.process_group=gloo --fault_tolerance.process_group_timeout_ms={1000 * ALL_REDUCE_TIMEOUT_SECONDS}
+"""
+TORCHFT_LIGHTHOUSE = (
+    "torchft_lighthouse --bind=0.0.0.0:29510 --min_replicas=1 --quorum_tick_ms=100 "
+    f"--join_timeout_ms={JOIN_TIMEOUT_MS} --heartbeat_timeout_ms={HEARTBEAT_TIMEOUT_MS}"
+)
+RESUBMIT_LOOP = f"""while :; do
+    active=$(squeue --me --noheader --states=PENDING,CONFIGURING,RUNNING --format=%j)
+    for group in $(seq 0 {GROUPS - 1}); do
+        [[ $active == *group-$group* ]] || sbatch --job-name=group-$group --output=$HOME/$group.log ~/titan.sh $group
+    done
+    sleep 1
+done"""
+HSDP_JOB = f"""#!/bin/bash
+#SBATCH --nodes={GROUPS} --ntasks-per-node=1 --exclusive --mem=0 --requeue --open-mode=append
+export WITHOUT_TORCHFT=1
+srun {TORCHRUN} --nnodes={GROUPS} --rdzv_endpoint=$(scontrol show hostnames | head -n 1):29500 \\
+    --rdzv_id=$SLURM_JOB_ID {TITAN_PROGRAM} --job.dump_folder=$HOME/dump \\
+    --parallelism.data_parallel_replicate_degree={GROUPS}
+"""
+
+
+def submit_kit(cluster: Cluster, batch_schedule: str, nodes_per_group: int = 1) -> None:
+    """Start the lighthouse and submit the job script, as the README does."""
+    cluster.run(
+        f"export TFT_CONFIG=configs/debug-cpu.toml TFT_EXTRA_ARGS='{KIT_FLAGS}' TFT_BATCH_SCHEDULE={batch_schedule}\n"
+        f"export TFT_RANKS_PER_NODE={RANKS_PER_GROUP // nodes_per_group}\n"
+        "launcher lighthouse up --detach\n"
+        f"sbatch --nodes={nodes_per_group} --array=0-{GROUPS - 1} llama3.1-8b-pretraining-torchft.sh"
+    )
+
+
+def submit_stock_torchft(cluster: Cluster) -> None:
+    """Start torchft's own lighthouse, and the loop that submits the groups."""
+    cluster.put("titan.sh", TORCHFT_JOB)
+    cluster.run(f"{TORCHFT_LIGHTHOUSE} >~/lighthouse.log 2>&1 &")
+    cluster.run(f"bash -c {shlex.quote(RESUBMIT_LOOP)} >~/loop.log 2>&1 &")
+
+
+def submit_hsdp(cluster: Cluster) -> None:
+    """Submit one job, whose ranks torchrun restarts and which Slurm requeues without a delay."""
+    cluster.put("hsdp.sh", HSDP_JOB)
+    cluster.run("sbatch --output=$HOME/job.log ~/hsdp.sh")
+    cluster.run(f"bash -c {shlex.quote(SKIP_REQUEUE_DELAY)} >~/tuning.log 2>&1 &")
+
+
+@dataclass(frozen=True)
+class System:
+    """A way to train the scale model on a cluster."""
+
+    name: str
+    submit: Callable[[Cluster], None]
+    nodes: int = GROUPS
+    node_timeout_seconds: int = 30
+    """Slurm's ``SlurmdTimeout``."""
+    rolls_back: bool = False
+    """Whether a failure also loses the steps since the latest checkpoint."""
+    counts_first_steps: bool = True
+    """See `benchmarks.support.step_log.read_steps`."""
+
+
+ELASTIC = System("The kit, elastic batch", partial(submit_kit, batch_schedule="elastic"))
+FIXED = System("The kit, fixed batch", partial(submit_kit, batch_schedule="fixed"))
+STOCK_TORCHFT = System("Stock torchft", submit_stock_torchft, counts_first_steps=False)
+HSDP = System("HSDP with requeue", submit_hsdp, rolls_back=True)
+COMPARED_SYSTEMS = ELASTIC, FIXED, STOCK_TORCHFT, HSDP
+TWO_NODE_GROUPS = System(
+    "The kit, elastic batch, two nodes per group",
+    partial(submit_kit, batch_schedule="elastic", nodes_per_group=2),
+    nodes=2 * GROUPS,
+)
+DEFAULT_NODE_TIMEOUT = System(
+    "Stock torchft, Slurm's default `SlurmdTimeout=300`",
+    submit_stock_torchft,
+    node_timeout_seconds=300,
+    counts_first_steps=False,
+)
