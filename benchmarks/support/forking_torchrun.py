@@ -4,6 +4,7 @@ Otherwise, the baselines' ranks would compete for this machine's few cores while
 ``--run-path --start-method=fork``.
 """
 
+import gc
 import os
 import signal
 
@@ -19,4 +20,5 @@ import torchtitan.models.llama3  # noqa: E402, F401
 
 # torchrun's own handler could not end a rank that is blocked in a collective.
 os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+gc.freeze()
 main()

@@ -89,6 +89,7 @@ class ScaledRun:
         limit = f"tbf rate {scale.LINK_BYTES_PER_SECOND:.0f}bps burst 64kb latency 100ms"
         for worker in cluster.workers:
             cluster.root(f"tc qdisc add dev eth0 root {limit}", on=worker)
+            cluster.root(f"tc qdisc add dev {worker} root {limit}")  # The switch's port limits what the node receives.
 
         steps = self.wait_for_full_steps(UNTIMED_STEPS + TIMED_STEPS, after=time.time())[-TIMED_STEPS - 1 :]
         self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]

@@ -43,7 +43,7 @@ class SleepingDevice:
     def __init__(self) -> None:
         self._previous_layer_end = 0.0
 
-    def start_micro_batch(self) -> None:
+    def start_step(self) -> None:
         self._previous_layer_end = time.monotonic()
 
     def compute_layer(self, seconds: float) -> None:
@@ -113,9 +113,10 @@ def zero_ballast(model: Transformer, *_: object) -> None:
 
 @after(torch.nn.Embedding, "forward")
 def start_micro_batch(_: object, inputs: tuple[torch.Tensor], output: torch.Tensor) -> None:
+    if not logger.samples:  # The host does not wait for the device between the micro-batches of a step.
+        device.start_step()
     if is_training(output) and inputs[0].any():  # The kit warms up on zeros.
         logger.samples += (hashlib.sha256(row.numpy().tobytes()).hexdigest()[:16] for row in inputs[0])
-    device.start_micro_batch()
 
 
 @after(Attention, "forward")
@@ -126,13 +127,22 @@ def compute_layer(_: object, inputs: object, output: torch.Tensor) -> None:
         output.register_hook(lambda _: device.compute_layer(2 * seconds / 3))
 
 
+def delay_checkpoint(transfer: Callable[..., object], seconds: float) -> Callable[..., object]:
+    """Wrap torchtitan's blocking save or load, so that it sleeps instead of writing or reading the ballast."""
+
+    def delayed(manager: object, state: dict[str, object], **options: object) -> object:
+        time.sleep(seconds)
+        return transfer(manager, {name: value for name, value in state.items() if name != "ballast"}, **options)
+
+    return delayed
+
+
 def slow_down_torchtitan_checkpoints() -> None:
     """Save on request, and delay saves and loads. A restarted replica group may skip the load, because it heals."""
     manager: Any = CheckpointManager
     manager._should_save = logger.is_save_requested
-    add_pre_hook(manager, "dcp_save", lambda: time.sleep(scale.SAVE_SECONDS))
-    if "REPLICA_GROUP_ID" not in os.environ:
-        add_pre_hook(manager, "dcp_load", lambda: time.sleep(scale.HEAL_SECONDS))
+    manager.dcp_save = delay_checkpoint(manager.dcp_save, scale.SAVE_SECONDS)
+    manager.dcp_load = delay_checkpoint(manager.dcp_load, 0 if "REPLICA_GROUP_ID" in os.environ else scale.HEAL_SECONDS)
 
 
 def scale_down_kit() -> None:
