@@ -2,7 +2,7 @@
 
     python benchmarks/goodput.py [--runs 3] [--resume] [--keep MACHINE]
 
-Requires root and an idle machine for about 100 minutes. Each finished run is appended to ``outputs/goodput.jsonl``, and
+Requires root and an idle machine for about two hours. Each finished run is appended to ``outputs/goodput.jsonl``, and
 ``--resume`` continues from there.
 """
 

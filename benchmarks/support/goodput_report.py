@@ -84,7 +84,9 @@ def format_table(rows: Sequence[Sequence[str]]) -> str:
 def measured_table(records: Sequence[Record]) -> str:
     rows = [["", "Step", *COLUMNS]]
     for system in (*COMPARED_SYSTEMS, TWO_NODE_GROUPS, DEFAULT_NODE_TIMEOUT):
-        low, median, high = statistics.quantiles(step_seconds(records, system.name))
+        if not (seconds := step_seconds(records, system.name)):
+            continue
+        low, median, high = statistics.quantiles(seconds)
         cells = (format_losses(losses(records, system.name, event)) for event in COLUMNS)
         rows.append([system.name, f"{median:.2f} s ({low:.2f} to {high:.2f})", *cells])
     return format_table(rows)
@@ -102,13 +104,13 @@ def calculated_table(records: Sequence[Record]) -> str:
 def format_report(records: Sequence[Record]) -> str:
     """Return the section of the results page."""
     runs = len(losses(records, COMPARED_SYSTEMS[0].name, KILL.name))
+    spread = "one run each" if runs == 1 else f"median and range of {runs} runs, or one run with Slurm's default"
     (mixed_run,) = (record for record in records if "mixed" in record)
     mixed = mixed_run["mixed"]
     measured, predicted = mixed_goodputs(records, mixed_run)
     shares = ", ".join(f"{share:.0%} {name.lower()}" for name, share in FAILURE_SHARES.items())
     text = f"""\
-Step time without failures (median and quartiles), and training time lost per event (median and range of {runs} runs, or
-one run in the last row):
+Step time without failures (median and quartiles), and training time lost per event ({spread}):
 
 {measured_table(records)}
 
@@ -144,8 +146,8 @@ The baselines run torchtitan 0.2.2's own trainers under a `torchrun` that restar
 loop resubmits a missing group or skips Slurm's requeue delay. Their timeouts barely outlast the stall and a heal:
 {scaled_systems.COLLECTIVE_TIMEOUT_SECONDS} s for collectives within a job, and
 {scaled_systems.ALL_REDUCE_TIMEOUT_SECONDS} s between groups. A longer stall would restart them. Stock torchft also gets
-the kit's heartbeat timeout, and a join timeout of {scaled_systems.JOIN_TIMEOUT_MS / 1000:g} s. Samples that it repeats
-after a restart count as new."""
+the kit's heartbeat timeout, and a join timeout of {scaled_systems.JOIN_TIMEOUT_MS / 1000:g} s. With 2 s or 10 s,
+a killed rank made its groups heal in turns without end. Samples that it repeats after a restart count as new."""
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 120) for part in text.split("\n\n"))
 
 

@@ -24,9 +24,9 @@ COLLECTIVE_TIMEOUT_SECONDS = 11
 ALL_REDUCE_TIMEOUT_SECONDS = 16
 #: The kit's default. torchft's is 5 s.
 HEARTBEAT_TIMEOUT_MS = 1500
-#: As in torchft's guide. If it expires while a group waits for the running step, the quorum omits the slowest survivor.
-#: With 2 s, the groups healed in turns without end.
-JOIN_TIMEOUT_MS = 10_000
+#: Must outlast an all-reduce timeout and a step with a heal. Otherwise the quorum omits the slowest survivor, which
+#: then has to heal. With 2 s and with 10 s, the groups healed in turns without end.
+JOIN_TIMEOUT_MS = 20_000
 
 MODEL_FLAGS = (
     "--experimental.custom_import=benchmarks.workloads.scale_model --model.flavor=scale --metrics.log_freq=10 "
