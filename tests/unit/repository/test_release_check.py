@@ -36,7 +36,7 @@ class Clone:
             (path / folder).mkdir()
         (path / "test_sample.py").write_text(SAMPLE_TESTS)
         release_check.git(path, "init", "--quiet")
-        self.commit("launcher/code.py", "first")
+        self.commit("launcher/__init__.py", "first")
 
     def commit(self, name, text):
         (self.path / name).write_text(text)
@@ -80,7 +80,7 @@ def test_release_check_starts_over_only_if_the_kit_has_changed(clone):
     assert clone.check()[0]
     clone.commit("README.md", "text")
     assert clone.check() == (True, [])
-    clone.commit("launcher/code.py", "second")
+    clone.commit("launcher/__init__.py", "second")
     assert clone.check() == (True, ["test_good", "test_skipped", "test_last"])
 
 
