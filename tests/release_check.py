@@ -10,6 +10,7 @@ import argparse
 import hashlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -23,6 +24,7 @@ from tests.support.paths import REPOSITORY
 
 #: What users run. A change to one of these paths invalidates all results.
 PRODUCT = ("launcher", "slurm", "configs", "requirements.lock", "llama3.1-8b-pretraining*.sh")
+VERSION_FILE = "launcher/__init__.py"
 SOAK = (sys.executable, "benchmarks/soak.py", "--count=100", "--every=1.5", "--patience=2")
 SUITES = {
     **{name: ("make", name) for name in ("test", "test-gpu", "demo", "test-nfs", "test-recipes", "test-release")},
@@ -41,10 +43,15 @@ def git(clone: Path, *arguments: str) -> str:
 
 
 def product_version(clone: Path) -> str:
-    """Return a hash of the files in `PRODUCT`, or exit if they have uncommitted changes."""
+    """Return a hash of the files in `PRODUCT`, or exit if they have uncommitted changes.
+
+    The hash ignores the version number, so that the number can stay unchanged until the check has passed.
+    """
     if changes := git(clone, "status", "--short", "--", *PRODUCT):
         sys.exit(f"error: a release check covers only committed code; commit or revert these changes:\n{changes}")
-    return hashlib.sha256(git(clone, "ls-files", "--stage", "--", *PRODUCT).encode()).hexdigest()[:12]
+    files = git(clone, "ls-files", "--stage", "--", *PRODUCT, f":!{VERSION_FILE}")
+    unversioned = re.sub(r'(?m)^__version__ = "[\d.]+"', "", (clone / VERSION_FILE).read_text())
+    return hashlib.sha256((files + unversioned).encode()).hexdigest()[:12]
 
 
 def run_suite(clone: Path, argv: Sequence[str], log: Path) -> dict[str, int]:

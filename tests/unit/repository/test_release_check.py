@@ -36,7 +36,7 @@ class Clone:
             (path / folder).mkdir()
         (path / "test_sample.py").write_text(SAMPLE_TESTS)
         release_check.git(path, "init", "--quiet")
-        self.commit("launcher/__init__.py", "first")
+        self.commit("launcher/__init__.py", '__version__ = "1.0.0"\n')
 
     def commit(self, name, text):
         (self.path / name).write_text(text)
@@ -79,9 +79,11 @@ def test_second_release_check_runs_only_the_tests_that_have_not_passed(clone, pr
 def test_release_check_starts_over_only_if_the_kit_has_changed(clone):
     assert clone.check()[0]
     clone.commit("README.md", "text")
+    clone.commit("launcher/__init__.py", '__version__ = "1.1.0"\n')
     assert clone.check() == (True, [])
-    clone.commit("launcher/__init__.py", "second")
-    assert clone.check() == (True, ["test_good", "test_skipped", "test_last"])
+    for name in ("launcher/__init__.py", "launcher/new.py"):
+        clone.commit(name, "code")
+        assert clone.check() == (True, ["test_good", "test_skipped", "test_last"])
 
 
 def test_release_check_rejects_uncommitted_code(clone):
