@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -27,6 +26,7 @@ from launcher.train import rank
 from launcher.train.runtime import injected_faults
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default"), pytest.mark.timeout(240)]
 
@@ -90,6 +90,7 @@ import os, sys
 from launcher.replica_group.all_ranks import launch_ranks, poll_failures
 from launcher.common.network import free_port
 from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
+from tests.support.waiting import eventually
 (logs, starts, *flags), shell = sys.argv[1:], dict(os.environ)
 for attempt in range(1, int(starts) + 1):
     env = {"TFT_ATTEMPT": str(attempt), **shell}
@@ -320,10 +321,7 @@ def test_hung_script_dumps_stacks_on_sigquit_and_exits_when_launcher_is_killed(t
     log = (tmp_path / "log").open("w")
     with log, subprocess.Popen(group.argv, cwd=REPOSITORY, env=group.env, stdout=log) as launcher:
         try:
-            deadline = time.monotonic() + 60
-            while not group.events_file.exists() or not group.events_file.read_text():
-                assert time.monotonic() < deadline
-                time.sleep(0.1)
+            eventually(lambda: group.events_file.exists() and group.events_file.read_text(), 60, "the rank starts")
             (start,) = group.events()
 
             os.kill(start["pid"], injected_faults.HANG)
@@ -336,7 +334,4 @@ def test_hung_script_dumps_stacks_on_sigquit_and_exits_when_launcher_is_killed(t
         finally:
             launcher.kill()
 
-    deadline = time.monotonic() + 10
-    while process_identity(start["pid"]):
-        assert time.monotonic() < deadline, "a rank outlived its launcher"
-        time.sleep(0.1)
+    eventually(lambda: not process_identity(start["pid"]), 10, "the rank exits with its launcher")

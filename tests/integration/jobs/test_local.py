@@ -29,6 +29,7 @@ from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -131,10 +132,7 @@ def test_local_groups_exit_when_supervisor_is_killed(run: RunDir) -> None:
 
     parent.kill()
     parent.wait()
-    deadline = time.monotonic() + 5.0
-    while process_identity(group):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    eventually(lambda: not process_identity(group), 5, "the group exits with its parent", 0.05)
 
 
 def test_local_settings_derive_ranks_per_group_from_visible_gpus_and_use_loopback() -> None:

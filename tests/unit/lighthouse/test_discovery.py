@@ -5,7 +5,6 @@ from __future__ import annotations
 import getpass
 import os
 import socket
-import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from launcher.lighthouse.relay import Relay
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -48,9 +48,7 @@ def test_plain_torchft_lighthouse_at_default_url_is_used_only_if_it_responds_and
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
     server.shutdown()  # returns before the port is closed
-    deadline = time.monotonic() + 20
-    while "refused" not in status_problem(url) and time.monotonic() < deadline:
-        time.sleep(0.01)
+    eventually(lambda: "refused" in status_problem(url), 20, "the port is closed", 0.01)
     with pytest.raises(NoLighthouseError, match=f"and none responds at {url} .Connection refused"):
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 

@@ -10,7 +10,6 @@ import signal
 import struct
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -29,6 +28,7 @@ from launcher.data.assets.formats.documents import ReadOptions
 from launcher.data.assets.hub import parse_model_name, translate_hub_errors
 from launcher.data.tokens import INCOMPLETE_MARKER, boundary_tokens
 from tests.support.fake_hub import FakeHub, serving
+from tests.support.waiting import eventually
 
 C4 = "datasets/allenai/c4/resolve/main/en"
 
@@ -104,9 +104,7 @@ def test_killed_c4_import_exposes_no_partial_dataset_and_rerun_skips_finished_sh
 
     hub.hold = "2-of-01024.json.gz"
     process = launch()
-    deadline = time.monotonic() + 90
-    while len(list(c4.glob(".unfinished/*.idx"))) < 2 and time.monotonic() < deadline:
-        time.sleep(0.05)
+    eventually(lambda: len(list(c4.glob(".unfinished/*.idx"))) >= 2, 90, "two shards are tokenized", 0.05)
 
     children = psutil.Process(process.pid).children(recursive=True)
     process.send_signal(signal.SIGKILL)
