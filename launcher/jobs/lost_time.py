@@ -64,6 +64,8 @@ class Assumptions:
     network: float = assume(GPUS_PER_NODE * INFINIBAND_GPU_BANDWIDTH / 1e9, "InfiniBand bandwidth per node in GB/s")
     ethernet: float = assume(ETHERNET_NODE_BANDWIDTH / 1e9, "Ethernet bandwidth per node in GB/s")
     hidden: float = assume(0.91, "maximum seconds of gradient exchange that overlap with the backward pass")
+    # Like `pause`, this comes from the goodput benchmark. The first node's heartbeats hide a power loss of the others.
+    multinode: float = assume(0.14, "additional pause if the lost replica group has several nodes")
 
     @property
     def detection(self) -> float:
@@ -220,7 +222,8 @@ def _steps_per_second(scenario: Scenario, spares: int) -> float:
         for count, chance in missing.items()
         if count < step.groups and chance >= MIN_PROBABILITY
     )
-    return mean / (1 + rate * assumed.pause)
+    pause = assumed.pause + (assumed.multinode if step.nodes_per_group > 1 else 0)
+    return mean / (1 + rate * pause)
 
 
 def _batches_per_second(scenario: Scenario, groups: int) -> float:

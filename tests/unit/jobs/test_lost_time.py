@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from dataclasses import replace
+from statistics import mean
 
 import pytest
 
@@ -51,6 +52,30 @@ def test_host_overhead_in_step_time_model_matches_step_cost_benchmark():
         for idle in (each["idle_quartiles_ms"] for each in results.values())
     )
     assert math.ceil(extra_ms) / 1000 == step_time.HOST_SECONDS
+
+
+@pytest.mark.torch
+def test_pauses_in_lost_time_model_match_goodput_benchmark():
+    from benchmarks.support.goodput_report import FAILURE_SHARES, losses
+    from benchmarks.support.scaled_systems import ELASTIC, TWO_NODE_GROUPS
+
+    runs = json.loads((REPOSITORY / "benchmarks" / "results" / "goodput.json").read_text())["runs"]
+    one_node, two_nodes = (
+        sum(
+            share * mean(losses(runs, system.name, failure) or losses(runs, ELASTIC.name, failure)) / 60
+            for failure, share in FAILURE_SHARES.items()
+        )
+        for system in (ELASTIC, TWO_NODE_GROUPS)
+    )
+    assert (round(one_node, 1), round(two_nodes - one_node, 2)) == (Assumptions().pause, Assumptions().multinode)
+
+
+@pytest.mark.parametrize(("nodes", "is_affected"), [(32, False), (64, True)])
+def test_lost_time_model_adds_the_multinode_pause_only_for_groups_of_several_nodes(nodes, is_affected):
+    short, long = (
+        lost_time.replica_group_loss(Scenario(nodes=nodes, assumed=Assumptions(multinode=pause))) for pause in (0, 5)
+    )
+    assert (long > short) is is_affected
 
 
 @pytest.mark.parametrize(("batch_factor", "limit"), [(1, 0.02), (8, 0.003)])
