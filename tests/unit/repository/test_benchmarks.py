@@ -93,6 +93,17 @@ def test_published_results_name_their_commit_and_an_existing_benchmark_script():
         assert (results.REPOSITORY / script).exists()
 
 
+def test_readme_table_repeats_the_medians_of_the_goodput_benchmark():
+    def medians(page):
+        row = r"(?m)^\| (The kit, \w+ batch|Stock torchft|HSDP with requeue)[^|]*(\| [\d.]+ s .*)"
+        rows = re.findall(row, page.read_text())
+        return {name: re.findall(r"\| ([\d.]+) s", cells)[:5] for name, cells in reversed(rows)}
+
+    published = medians(results.RESULTS / "README.md")
+    assert len(published) == 4
+    assert medians(results.REPOSITORY / "README.md") == published
+
+
 def test_benchmark_progress_ignores_partial_line_and_keeps_highest_step_after_rollback(tmp_path: Path) -> None:
     progress = ScriptProgress(tmp_path)
     assert progress.latest_step == 0
