@@ -120,14 +120,16 @@ since its latest checkpoint, which only the following table and the plot include
 
 **The kit loses more than stock torchft after a hang.** A late group drops out only after about as long as its heal
 would take. It then gets time to return before it is restarted, so that a longer stall needs no restart. A group of two
-nodes is late in the same way when its second node loses power, because its first node still sends heartbeats.
+nodes is late in the same way when its second node loses power, because its first node still sends heartbeats. The
+baselines were not measured with such groups.
 
 {calculated_table(records)}
 
 **Goodput** is the rate of new samples, relative to steps without any overhead. It is calculated from the mean losses
 above, for these failures: {shares}. All systems save every {ASSUMED.checkpoints:.0f} minutes, and HSDP more often if
-that pays off. Only the failure rate varies: a real run on more GPUs has more groups, and loses less while one is
-missing. As a check, a mixed run with the elastic batch had {len(mixed["events"])} events at random times in
+that pays off. Only the failure rate varies. A real run on more GPUs has more groups and takes minutes to start one, so
+the [break-even size](../../docs/getting-started/when-to-use.md#break-even-size) is larger than these figures suggest.
+As a check, a mixed run with the elastic batch had {len(mixed["events"])} events at random times in
 {mixed["seconds"] / 60:.1f} minutes. Its goodput was {measured:.1%}, against a calculated {predicted:.1%}.
 
 ### Scale model

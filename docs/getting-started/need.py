@@ -5,8 +5,9 @@
     python docs/getting-started/need.py --failures 24 --gpus 64    # nodes fail more often
     python docs/getting-started/need.py --break-even               # the size from which replica groups save GPU time
 
-Times are in minutes unless another unit is given. The model is in launcher/jobs/lost_time.py, and needs only the
-standard library.
+Times are in minutes unless another unit is given. A replica group has one node. For multiples of 64 GPUs from 512 on,
+it has eight, which sends less data and adds the pause of --multinode. The model is in launcher/jobs/lost_time.py, and
+needs only the standard library.
 """
 
 from __future__ import annotations
@@ -114,6 +115,9 @@ def main() -> None:
         parser.add_argument(f"--{assumption.name}", type=float, default=assumption.default, help=description)
     options = vars(parser.parse_args())
     shows_break_even = options.pop("break_even")
+    for name in ("gpus", "queue"):
+        if shows_break_even and options[name] != parser.get_default(name):
+            print(f"warning: --break-even ignores --{name}, because its table varies that value", file=sys.stderr)
 
     gpus = [int(count) if count.strip().isdecimal() else 0 for count in options.pop("gpus").split(",")]
     if any(count < 2 * GPUS_PER_NODE or count % GPUS_PER_NODE for count in gpus):

@@ -164,3 +164,9 @@ def test_lost_time_script_rejects_invalid_option_values(flags, message):
     result = run_script(*flags)
     assert result.returncode == 2
     assert message in result.stderr
+
+
+@pytest.mark.release
+def test_break_even_table_warns_about_the_options_that_it_ignores():
+    result = run_script("--break-even", "--queue=120", "--gpus=64")
+    assert (result.returncode, re.findall(r"ignores (--\w+)", result.stderr)) == (0, ["--gpus", "--queue"])
