@@ -81,7 +81,7 @@ def test_release_check_starts_over_only_if_the_kit_has_changed(clone):
     clone.commit("README.md", "text")
     clone.commit("launcher/__init__.py", '__version__ = "1.1.0"\n')
     assert clone.check() == (True, [])
-    for name in ("launcher/__init__.py", "launcher/new.py"):
+    for name in ("launcher/__init__.py", "launcher/__main__.py"):
         clone.commit(name, "code")
         assert clone.check() == (True, ["test_good", "test_skipped", "test_last"])
 
