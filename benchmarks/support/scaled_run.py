@@ -79,7 +79,7 @@ class ScaledRun:
     def __init__(self, system: System, cluster: Cluster) -> None:
         """Submit the job, throttle the links once it trains, and time steps without failures."""
         self.system = system
-        self.cluster = cluster
+        self.cluster: Cluster = cluster
         self._victims = itertools.cycle(range(2 * scale.RANKS_PER_GROUP - 1, scale.GROUPS * scale.RANKS_PER_GROUP, 2))
         self._saved_step = 0
         cluster.run("mkdir ~/steps ~/requests")
