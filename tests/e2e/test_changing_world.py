@@ -15,6 +15,7 @@ import pytest
 from launcher.lighthouse import LighthouseDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.paths import REPOSITORY
+from tests.support.processes import kill_uploaders
 from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
 from tests.support.slurm_training import LiveRun, running_lighthouse, start_run, submit_run
 from tests.support.waiting import eventually
@@ -85,6 +86,7 @@ def test_rejoins_alerts_uploads_and_after_checkpoint_survive_a_clone_update_and_
             "a later checkpoint is uploaded",
         )
         assert [*clone.outputs.code_copies.iterdir()] == [copy]
+    kill_uploaders(run)
 
 
 def test_group_with_an_edited_model_reports_it_once_without_disturbing_the_other_and_the_advice_works(

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from launcher.run.directory import RunDir
-from tests.support.processes import processes_mentioning
+from tests.support.processes import kill_uploaders, processes_mentioning
 from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
@@ -101,14 +101,7 @@ def test_run_uploaded_after_storage_outage_resumes_from_bucket_with_same_weights
     name, *output = shell.sh(sys.executable, "-c", code, timeout=120).split(maxsplit=1)
     assert output == ["True [1, 1]\n"]
     old = shell.outputs.find(name)
-    copiers = [
-        int(line.split()[0])
-        for line in processes_mentioning(old.name)
-        if "launcher.extras.object_storage.uploader" in line
-    ]
-    for pid in copiers:
-        os.kill(pid, signal.SIGKILL)
-    assert copiers
+    assert kill_uploaders(old)
     bucket.after_request = lambda method, path: None
     bucket.start()
     address = f"s3://{BUCKET_NAME}/llama/{old.name}"

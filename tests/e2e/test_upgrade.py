@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests.support.paths import REPOSITORY
+from tests.support.processes import kill_uploaders
 from tests.support.s3_server import BUCKET_NAME, bucket
 from tests.support.slurm_training import running_lighthouse, start_run
 from tests.support.waiting import eventually
@@ -75,3 +76,4 @@ def test_guardian_starts_the_uploader_after_an_update(old_clone, sandbox, bucket
         assert not live_run.run.code_record.exists(), "the current version runs instead of 1.8.0"
 
         eventually(lambda: any(live_run.run.uploads.glob("step-*.json")), 200, "a checkpoint is uploaded")
+    kill_uploaders(live_run.run)

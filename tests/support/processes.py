@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 
 import psutil
 
 from launcher.common.events import read_events
 from launcher.run.directory import RunDir
+
+#: Jobs of version 1.8.0 start the uploader under the second name.
+UPLOADER_MODULES = ("launcher.extras.object_storage.uploader", "launcher.checkpoints.storage.copier")
 
 
 def rank_of(run: RunDir, replica: int, node: int = 0) -> psutil.Process:
@@ -39,3 +43,15 @@ def processes_mentioning(text: str) -> list[str]:
         except (psutil.Error, OSError):
             continue
     return matches
+
+
+def kill_uploaders(run: RunDir) -> int:
+    """Kill the run's uploaders, which would retry for days without their bucket, and return how many there were."""
+    commands = [[module, str(run.path)] for module in UPLOADER_MODULES]
+    killed = 0
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            if process.cmdline()[-2:] in commands:
+                process.kill()
+                killed += 1
+    return killed
