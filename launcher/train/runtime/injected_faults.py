@@ -26,7 +26,7 @@ SLOW_SAVE = signal.SIGRTMIN + 17
 CPU_CONTENTION = signal.SIGRTMIN + 18
 END_SLOWDOWNS = signal.SIGRTMIN + 19  # Undoes the four faults above.
 
-#: Interval at which the out-of-memory fault repeats its allocation.
+#: Interval at which the out-of-memory fault repeats its allocation in a user's script.
 OOM_INTERVAL_SECONDS = 0.37
 #: Minimum and maximum of each injected delay. Saves get a lower maximum, because the other groups also wait for a save
 #: and would treat this group as lost.
@@ -61,10 +61,19 @@ def hang(*_: object) -> None:
 
 
 def trigger_out_of_memory(*_: object) -> None:
-    """Raise a host MemoryError now, and again every `OOM_INTERVAL_SECONDS` from a SIGALRM handler."""
+    """Raise a host MemoryError in the built-in trainer's next micro-batch, or now and repeatedly in a user's script."""
+    if "launcher.train.loop" in sys.modules:
+        # An error between two collectives of a retried step would leave the ranks in different ones until a timeout.
+        before_each_micro_batch(allocate_too_much)
+        return
     # Repeat the failure, because torchft treats an error inside a collective as a failed step and continues.
     signal.signal(signal.SIGALRM, trigger_out_of_memory)
     signal.setitimer(signal.ITIMER_REAL, OOM_INTERVAL_SECONDS)
+    allocate_too_much()
+
+
+def allocate_too_much() -> None:
+    """Request more host memory than any machine has."""
     bytearray(1 << 60)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -130,9 +131,11 @@ def test_rank_that_skips_collective_after_fault_injection_is_reported_as_culprit
         assert wait_until(is_named, TIMEOUT_SECONDS)
 
 
-def test_injected_oom_is_reported_as_out_of_memory(tmp_path: Path) -> None:
+def test_injected_oom_happens_in_a_micro_batch_and_is_reported_as_out_of_memory(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.OUT_OF_MEMORY)
         assert wait_until(lambda: bool(poll_failures(ranks.parts, 0.0)), TIMEOUT_SECONDS)
         (cause, *_) = poll_failures(ranks.parts, 0.0) or ()
         assert cause.ending.cause is Cause.OUT_OF_MEMORY
+    # Elsewhere, the trainer may retry the step with its ranks in different collectives, which stalls all groups.
+    assert re.search(r"in _compute_share\n(.*\n){1,6}.*in allocate_too_much\n", (tmp_path / "1.log").read_text())
