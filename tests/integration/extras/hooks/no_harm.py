@@ -78,9 +78,9 @@ import contextlib, io, os, pickle, sys, types, zipfile, stage
 class Model:
     """Its only weight is the number of steps that it was trained."""
     at = 0
-    def numel(self): return 1000
+    def numel(self): return 1900  # Nearly two disk blocks: the hooks ignore that files are rounded up to blocks.
     def element_size(self): return 4
-    def state_dict(self): return {"weight": self.at, "bytes": bytes(4000)}
+    def state_dict(self): return {"weight": self.at, "bytes": bytes(7600)}
     def load_state_dict(self, state): self.at = state["weight"]
 
 class Optimizer:
@@ -155,14 +155,14 @@ def finish(folder):
     "safetensors/torch.py": """
 import json, os, stage
 def save_file(tensors, filename):
-    head = json.dumps({"weight": {"data_offsets": [0, 4000], "at": tensors["weight"]}}).encode()
+    head = json.dumps({"weight": {"data_offsets": [0, 7600], "at": tensors["weight"]}}).encode()
     with stage.saving(), stage.quiet(os.fspath(filename)) as file:
-        file.write(len(head).to_bytes(8, "little") + head + bytes(4000))
+        file.write(len(head).to_bytes(8, "little") + head + bytes(7600))
 def load_file(filename):
     with open(filename, "rb") as file:
         data = file.read()
     length = int.from_bytes(data[:8], "little")
-    if len(data) < length + 4008: raise ValueError("incomplete")
+    if len(data) < length + 7608: raise ValueError("incomplete")
     return {"weight": json.loads(data[8 : 8 + length])["weight"]["at"]}
 """,
 }
@@ -1040,7 +1040,7 @@ def run_attempt(
         if not (pid := os.fork()):
             try:
                 os.close(message_reader)
-                os.environ["RANK"] = str(rank)
+                os.environ |= {"RANK": str(rank), "WORLD_SIZE": str(turns.ranks)}
                 turns.begin(rank)
                 run_script(place, script, flags, kit, message_writer, reply_reader, dies_at, in_kit, poll_steps, turns)
             except BaseException:
@@ -1235,7 +1235,7 @@ def is_complete(data: Any) -> bool:
     if data.startswith(b"PK"):
         return data[-22:-18] == b"PK\5\6"
     if data[8:9] == b"{":
-        return len(data) == 4008 + int.from_bytes(data[:8], "little")
+        return len(data) == 7608 + int.from_bytes(data[:8], "little")
     return bool(data)
 
 
@@ -1492,7 +1492,7 @@ def first_step(result: dict[str, Any]) -> tuple[int, Any]:
 
 
 def last_line(result: dict[str, Any]) -> str:
-    return ([*filter(None, result["error"].splitlines()), ""][-1:] or [""])[0] if result["error"] else ""
+    return result["error"].strip().rpartition("\n")[2]
 
 
 #: The script of a second rank, which writes its own shard.
