@@ -2,6 +2,7 @@
 
 ``tests/release_record.json`` has each suite's commit and counts. A second run skips the suites and tests that have
 passed, unless the kit has changed since. It does not repeat them after a change to the tests or the documents.
+``tests/release_progress/`` lists the passed tests of unfinished suites. Commit it to continue in another clone.
 """
 
 from __future__ import annotations
@@ -89,17 +90,23 @@ def check(clone: Path, suites: Mapping[str, Sequence[str]], selected: Sequence[s
     path = clone / "tests" / "release_record.json"
     record = json.loads(path.read_text()) if path.exists() else {}
     results = record["suites"] if record.get("version") == version else {}
+    progress = clone / "tests" / "release_progress"
+    for outdated in set(progress.glob("*.jsonl")) - set(progress.glob(f"*.{version}.jsonl")):
+        outdated.unlink()
 
     for name in selected:
         if has_passed(results.get(name)):
             continue
         print(f"== {name}", flush=True)
         commit = git(clone, "rev-parse", "--short=8", "HEAD")
-        counts = run_suite(clone, suites[name], clone / "outputs" / "release-check" / version / f"{name}.jsonl")
+        log = progress / f"{name}.{version}.jsonl"
+        counts = run_suite(clone, suites[name], log)
         if product_version(clone) != version:
             sys.exit(f"error: the kit changed while {name} ran; run `make release-check` again")
         results[name] = {"commit": commit, **counts}
         path.write_text(json.dumps({"version": version, "suites": results}, indent=1) + "\n")
+        if has_passed(results[name]):
+            log.unlink()
 
     for name in suites:
         result = results.get(name)

@@ -76,6 +76,19 @@ def test_second_release_check_runs_only_the_tests_that_have_not_passed(clone, pr
     assert clone.counts("tests") == (2, 0, 1)
 
 
+def test_release_check_keeps_only_the_progress_of_unfinished_suites_on_the_current_version(clone):
+    progress = clone.path / "tests" / "release_progress"
+    (clone.path / "break").touch()
+    clone.check()
+    clone.commit("launcher/__main__.py", "code")
+    assert clone.check() == (False, ["test_good", "test_skipped", "test_last"])
+    assert [log.name for log in progress.iterdir()] == [f"tests.{release_check.product_version(clone.path)}.jsonl"]
+
+    (clone.path / "break").unlink()
+    clone.check()
+    assert not list(progress.iterdir())
+
+
 def test_release_check_starts_over_only_if_the_kit_has_changed(clone):
     assert clone.check()[0]
     clone.commit("README.md", "text")
