@@ -80,6 +80,12 @@ def run_suite(clone: Path, argv: Sequence[str], log: Path) -> dict[str, int]:
     return {outcome: counts[outcome] for outcome in OUTCOMES}
 
 
+def remove_log(clone: Path, log: Path) -> None:
+    """Delete a log, from git's index too, because several tests read every tracked file."""
+    git(clone, "rm", "--cached", "--force", "--ignore-unmatch", "--", str(log))
+    log.unlink()
+
+
 def has_passed(result: Mapping[str, object] | None) -> bool:
     return result is not None and bool(result["passed"]) and not result["failed"]
 
@@ -92,7 +98,7 @@ def check(clone: Path, suites: Mapping[str, Sequence[str]], selected: Sequence[s
     results = record["suites"] if record.get("version") == version else {}
     progress = clone / "tests" / "release_progress"
     for outdated in set(progress.glob("*.jsonl")) - set(progress.glob(f"*.{version}.jsonl")):
-        outdated.unlink()
+        remove_log(clone, outdated)
 
     for name in selected:
         if has_passed(results.get(name)):
@@ -106,7 +112,7 @@ def check(clone: Path, suites: Mapping[str, Sequence[str]], selected: Sequence[s
         results[name] = {"commit": commit, **counts}
         path.write_text(json.dumps({"version": version, "suites": results}, indent=1) + "\n")
         if has_passed(results[name]):
-            log.unlink()
+            remove_log(clone, log)
 
     for name in suites:
         result = results.get(name)

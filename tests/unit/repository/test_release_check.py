@@ -84,9 +84,11 @@ def test_release_check_keeps_only_the_progress_of_unfinished_suites_on_the_curre
     assert clone.check() == (False, ["test_good", "test_skipped", "test_last"])
     assert [log.name for log in progress.iterdir()] == [f"tests.{release_check.product_version(clone.path)}.jsonl"]
 
+    release_check.git(clone.path, "add", str(progress))
     (clone.path / "break").unlink()
     clone.check()
     assert not list(progress.iterdir())
+    assert not release_check.git(clone.path, "ls-files", "--deleted")
 
 
 def test_release_check_starts_over_only_if_the_kit_has_changed(clone):
