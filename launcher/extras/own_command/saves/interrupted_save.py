@@ -299,6 +299,10 @@ def judge_open_save(
     has_empty_folder = any(map(awaits_metadata, {*save.new, *backups}))
     if save.rolls_back or not indexes.issubset(files) or (not written and has_empty_folder):
         return SaveVerdict.ROLL_BACK
+    # If an unfinished file's previous version was renamed, restoring that file alone would give one inode two names.
+    replaced = {file_identity(backups[file]) for file in unfinished if file in backups and is_restorable(backups[file])}
+    if not replaced.isdisjoint(map(file_identity, files)):
+        return SaveVerdict.ROLL_BACK
     is_best = best_copy_filter(written, unfinished, history)
     # Renaming a checkpoint to `best.pt` is final, unless the script was killed while it wrote the replacement.
     if promoted := promoted_patterns(written, backups, is_best):

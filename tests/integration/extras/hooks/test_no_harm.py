@@ -63,6 +63,28 @@ for step in range(model.at + 1, STEPS + 1):
 torch.save(model.state_dict(), "final.pt")
 """
 
+#: Gives each of NAMES to the next older checkpoint before it saves, and resumes from the newest one that loads.
+ROTATES = """
+import contextlib, os, torch
+
+def save(step):
+    for new, old in reversed([*zip(NAMES, NAMES[1:])]):
+        if os.path.exists(new):
+            os.replace(new, old)
+    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, "last.pt")
+
+model = torch.Model()
+optimizer = torch.Optimizer(model)
+for name in reversed(NAMES):
+    with contextlib.suppress(Exception):
+        saved = torch.load(name)
+        model.load_state_dict(saved["model"])
+        optimizer.load_state_dict(saved["optimizer"])
+for step in range(model.at + 1, 6):
+    optimizer.step()
+    save(step)
+"""
+
 
 def try_scripts(first: int, count: int, *flags: str) -> None:
     run_no_harm("--seed", str(first), "--scripts", str(count), *flags)
@@ -147,6 +169,13 @@ def test_hooks_track_rename_onto_existing_checkpoint_directory_if_backups_are_co
 def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps: int) -> None:
     script = tmp_path / "train.py"
     script.write_text(PROMOTES_THEN_EXPORTS.replace("STEPS", str(steps)))
+    run_no_harm("--script", str(script))
+
+
+@pytest.mark.parametrize("older", [["last.pt.previous"], ["last.1.pt", "last.2.pt"]], ids=["two files", "three files"])
+def test_killed_save_leaves_no_hard_links_among_rotated_checkpoints(tmp_path: Path, older: list[str]) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(ROTATES.replace("NAMES", str(["last.pt", *older])))
     run_no_harm("--script", str(script))
 
 
