@@ -151,6 +151,7 @@ def resolve_open_saves(run: RunDir, replica: int, attempt: int, alert_attempt: i
         (number, save) for number in range(1, attempt) for save in read_saves(run.rank_log_dir(replica, number))
     ]
     for earlier in range(attempt - 1, 0, -1):
+        saved_checkpoints.remove_outdated_records(run.rank_log_dir(replica, earlier))
         temp_dirs = pending_temp_dirs(run.rank_log_dir(replica, earlier))
         unfinished = set[str]()  # The targets of save calls that had not returned.
         for file in [file for temp_dir in temp_dirs for file in temp_dir.iterdir()]:

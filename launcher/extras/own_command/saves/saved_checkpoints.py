@@ -42,18 +42,33 @@ SAVE_IDLE_SECONDS = 90.0
 MAX_TRACKED_FILES = 1000
 
 
+def _read_records(folder: Path) -> tuple[dict[Path, SaveRecord], list[Path]]:
+    """Return an attempt's current records, open ones first, and the paths of its outdated ``.saving`` records.
+
+    A record is outdated if a rank or the launcher wrote its ``.saved`` record, but has not removed the old one.
+    """
+    complete = {path: saved_files.read_record(path) for path in sorted(folder.glob(f"*{SAVED_SUFFIX}"))}
+    completed_keys = {(path.stem.rpartition("-")[0], part.t) for path, part in complete.items()}
+    open_records = {path: saved_files.read_record(path) for path in sorted(folder.glob(f"*{SAVING_SUFFIX}"))}
+    outdated = [path for path, part in open_records.items() if (path.stem, part.t) in completed_keys]
+    return {path: part for path, part in (open_records | complete).items() if path not in outdated}, outdated
+
+
+def remove_outdated_records(folder: Path) -> None:
+    """Delete the outdated records of an attempt that has ended. They would reopen a save once it has been resolved."""
+    _, outdated = _read_records(folder)
+    for path in outdated:
+        path.unlink()
+
+
 def read_saves(folder: Path, *, is_open: bool = False) -> list[SaveRecord]:
     """Return an attempt's completed saves, or open ones if ``is_open``, oldest first and merged across ranks.
 
     A save is open if the record of any rank is open.
     """
     saves: dict[str, SaveRecord] = {}
-    complete = {path: saved_files.read_record(path) for path in sorted(folder.glob(f"*{SAVED_SUFFIX}"))}
-    # A rank may have been killed after writing its .saved record but before removing its .saving record.
-    completed_keys = {(path.stem.rpartition("-")[0], part.t) for path, part in complete.items()}
-    open_records = {path: saved_files.read_record(path) for path in sorted(folder.glob(f"*{SAVING_SUFFIX}"))}
-    open_records = {path: part for path, part in open_records.items() if (path.stem, part.t) not in completed_keys}
-    for path, part in (open_records | complete).items():
+    current, _ = _read_records(folder)
+    for path, part in current.items():
         save = saves.setdefault(
             part.name if part.at and part.step else path.name,
             replace(part, new=[], writing=[], files={}, folders=[], records=[]),

@@ -179,6 +179,10 @@ def test_killed_save_leaves_no_hard_links_among_rotated_checkpoints(tmp_path: Pa
     run_no_harm("--script", str(script))
 
 
+def test_committed_save_is_not_rolled_back_later_if_launcher_was_killed_while_committing_it() -> None:
+    try_scripts(1170, 1, "--ranks", "2")
+
+
 def test_hooks_lose_no_files_if_distributed_save_recreates_empty_directory() -> None:
     try_scripts(2300166, 1)
 
