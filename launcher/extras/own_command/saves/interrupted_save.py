@@ -404,7 +404,7 @@ def roll_back(
                 os.unlink(file)
         if os.path.isdir(path) and all(TEMP_PREFIX in file for file in files_in(path)):
             shutil.rmtree(path)
-        elif os.path.lexists(path) and should_move_aside(path, restorable.get(path, "")):
+        elif os.path.lexists(path) and should_move_aside(path, restorable.get(path, ""), save.writing):
             moved[path] = backup_path(path, run.path.absolute(), f"{INCOMPLETE_DIR}/{attempt}")
             os.rename(path, moved[path])
     for path, backup in restorable.items():
@@ -419,16 +419,16 @@ def is_unchanged(path: str, backup: str) -> bool:
     return os.path.lexists(path) and file_identity(path) == file_identity(backup)
 
 
-def should_move_aside(path: str, backup: str) -> bool:
+def should_move_aside(path: str, backup: str, writing: Collection[str]) -> bool:
     """Return True if a rollback must move ``path`` aside, because it was overwritten or is new checkpoint data.
 
     A path was overwritten if it differs from ``backup``. For a new path, ``backup`` is empty, and the path counts as
-    checkpoint data if it holds a tensor file or a file with a checkpoint suffix.
+    checkpoint data if it holds a tensor file, a file with a checkpoint suffix, or a file that the save was ``writing``.
     """
     if backup:
         return not is_unchanged(path, backup)
     # Leave new paths that contain no tensor files in place: they may be logs.
     return any(
-        inspect_file(file) is not FileState.UNRECOGNIZED or file.endswith(CHECKPOINT_SUFFIXES)
+        file in writing or inspect_file(file) is not FileState.UNRECOGNIZED or file.endswith(CHECKPOINT_SUFFIXES)
         for file in files_in(path)
     )

@@ -183,6 +183,10 @@ def test_committed_save_is_not_rolled_back_later_if_launcher_was_killed_while_co
     try_scripts(1170, 1, "--ranks", "2")
 
 
+def test_new_checkpoint_directory_with_only_an_empty_temporary_file_is_rolled_back() -> None:
+    try_scripts(1319, 1, "--ranks", "2")
+
+
 def test_hooks_lose_no_files_if_distributed_save_recreates_empty_directory() -> None:
     try_scripts(2300166, 1)
 
