@@ -143,6 +143,7 @@ boot() {
         "vec0:transport=tap,gro=1,ifname=$node,mac=02:77:00:00:00:$(printf %02d "$(number "$node")")" \
         con=null con0=null,fd:1 quiet init=/host/init -- _init "$node" </dev/null >>"$dir/host/log/$node.console" 2>&1 &
     echo $! >"$dir/$node.pid"
+    wait_for 30 grep -qa ^unshare "/proc/$!/cmdline" # Until then, pid_of may take the node for dead.
 }
 
 wait_for_boot() {
