@@ -76,10 +76,12 @@ def stall(seconds: int, *, may_lose_groups: bool) -> Disturbance:
     def marker(target: DrillTarget) -> str:
         return f"{os.environ['STALLS']}/data.{target.replica}.{target.last_rank.rank}"
 
+    # The rank reads data once per step, and a step may be longer than the stall. The drill's timeout limits the wait.
+    start = 'touch "$0"; until [ -e "$0.reached" ]; do sleep 0.05; done'
     return Disturbance(
         f"stall a rank for {seconds} s",
-        lambda target: [("touch", marker(target)), *_sleep(seconds)],
-        lambda target: [("rm", marker(target), f"{marker(target)}.reached")],  # This fails if the rank did not stall.
+        lambda target: [("sh", "-ec", start, marker(target)), *_sleep(seconds)],
+        lambda target: [("rm", marker(target), f"{marker(target)}.reached")],
         may_lose_groups=may_lose_groups,
     )
 
