@@ -153,7 +153,7 @@ def test_unreachable_wandb_server_does_not_block_logging_and_data_stays_on_disk(
     is_logged.set()
     rank.close()
 
-    assert "W&B cannot be reached" in messages[0]  # The type of the error depends on which timeout of wandb wins.
+    assert "W&B cannot be reached" in messages[0]  # The error's type varies: one retry races the 1 s timeout.
     ((start, (row,)),) = offline_runs(run)
     assert (start.run_id[:5], row["loss"]) == ("rank-", 5.0)
 
