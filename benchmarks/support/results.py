@@ -16,6 +16,8 @@ from pathlib import Path
 from benchmarks.support.arena import REPOSITORY
 
 RESULTS = REPOSITORY / "benchmarks" / "results"
+#: The benchmarks write to these paths, and so does the release check, which runs the soak.
+OUTPUT_PATHS = ("benchmarks/results", "tests/release_progress", "tests/release_record.json")
 #: The sections of the results page, most important first. Other sections follow in alphabetical order.
 SECTION_ORDER = ("Goodput", "Step cost", "Soak", "False alarms", "Large heal", "Comeback")
 #: The paragraphs of the page's introduction that `describe_runs` writes.
@@ -25,7 +27,7 @@ RUN_DESCRIPTION = re.compile(r"(?m)^Measured at commit .*\n*")
 def current_commit() -> str:
     """Return the checked-out commit, with ``-dirty`` appended if there are uncommitted changes, or ``unknown``.
 
-    Changes in ``benchmarks/results`` are ignored, because the benchmarks themselves write there.
+    Changes in `OUTPUT_PATHS` are ignored.
     """
 
     def git(*args: str) -> str:
@@ -33,7 +35,7 @@ def current_commit() -> str:
 
     try:
         commit = git("rev-parse", "--short=8", "HEAD")
-        changes = git("status", "--porcelain", "--", ".", ":!benchmarks/results")
+        changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in OUTPUT_PATHS))
     except (OSError, subprocess.SubprocessError):
         return "unknown"
     return f"{commit}-dirty" if changes else commit
