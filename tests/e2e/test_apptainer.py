@@ -70,7 +70,7 @@ def test_user_command_recovers_from_stopped_rank_in_apptainer_with_containall(
     run = terminal.run()
     assert "with torch 2." in terminal.text, "submit must inspect the image"
 
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert "rank 1 on" in terminal.text
     assert "is stopped and did not enter all_reduce" in terminal.text
     assert [numbers[0] for numbers in committed_steps(run).values()] == [0, 20]

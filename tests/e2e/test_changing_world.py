@@ -222,4 +222,4 @@ def test_torchft_command_is_rejected_after_its_python_file_is_edited(clone: Work
         assert len(pids.read_text().split()) == 2
     finally:
         shell.launcher("cancel", "--now", terminal.run().name)
-        terminal.process.wait(60)
+        terminal.wait_for_exit(60)

@@ -59,7 +59,7 @@ def test_unmodified_user_script_recovers_from_killed_stopped_and_hung_ranks(
     terminal = Terminal(shell, tmp_path / "terminal", *options, "--", *command, "--pause=0.03")
     run = terminal.run()
 
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert "rank 1 on" in terminal.text
     assert "did not enter all_reduce" in terminal.text
     assert "it is in hits.py:" in terminal.text
@@ -83,7 +83,7 @@ def test_shared_memory_left_by_killed_spawned_ranks_does_not_block_next_attempt(
     schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     command = ("--device=cpu", "--", "python", str(TRAINERS / "with_spawn.py"), str(tmp_path), "80")
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     steps_by_attempt = committed_steps(terminal.run())
     assert "rank 1 (pid " in terminal.text
     assert ") was killed by SIGKILL" in terminal.text
@@ -99,7 +99,7 @@ def test_script_has_same_process_environment_as_under_plain_torchrun(workspace: 
     shell = workspace.with_env({"PYTHONPATH": str(tmp_path), "MY_SETTING": "a b", "SLURM_ARRAY_TASK_ID": "3"})
     shell.sh(*torchrun, str(tmp_path / "usual"))
     terminal = Terminal(shell, tmp_path / "terminal", "--device=cpu", "--", *torchrun, str(tmp_path / "here"))
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
 
     for rank in range(2):
         plain, launched = (json.loads((tmp_path / name / f"{rank}.json").read_text()) for name in ("usual", "here"))
@@ -130,7 +130,7 @@ def test_command_without_torch_recovers_from_kill_rank_drill(workspace: Workspac
         assert "verdict: PASSED" in workspace.launcher("drill", "kill-rank", run.name, "--yes", timeout=150)
     finally:
         workspace.launcher("cancel", run.name)
-        terminal.process.wait(60)
+        terminal.wait_for_exit(60)
 
 
 #: Saves every 1000 steps and on request, with the lines from docs/guides/own-command.md.
@@ -163,7 +163,7 @@ def test_cancel_makes_all_ranks_of_user_command_save_after_same_step(
     eventually(lambda: len(committed_steps(run).get(1, ())) > 5, 90, "the command trains")
     subprocess.run([sys.executable, "-m", "launcher", "cancel", str(run.path)], cwd=REPOSITORY, check=True)
 
-    terminal.process.wait(60)
+    terminal.wait_for_exit(60)
     code = f"import torch; print(*(torch.load(f'{tmp_path}/{{rank}}.pt')['step'] for rank in range(2)))"
     saved = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert {*map(int, saved)} == {committed_steps(run)[1][-1] + 1}, "the checkpoint must include the last step"
@@ -183,6 +183,6 @@ def test_user_torchft_command_recovers_killed_group_without_restarting_the_other
     eventually(lambda: len(committed_steps(run).get(1, ())) > 15, 90, "the command trains")
     os.kill(rank_of(run, 1).pid, signal.SIGKILL)
 
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert "replica 1 RECOVERED" in terminal.text
     assert list(committed_steps(run)) == [1], "group 0 must not restart"

@@ -25,7 +25,7 @@ def run(workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Itera
     terminal.wait_for_output("2 of 2 replica groups")
     yield terminal.run()
     terminal.process.terminate()
-    terminal.process.wait(60)
+    terminal.wait_for_exit(60)
 
 
 @pytest.mark.timeout(400)

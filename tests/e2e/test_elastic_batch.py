@@ -46,7 +46,7 @@ def train(workspace: Workspace, log: Path, *options: str) -> tuple[str, dict[str
     """Train to the end, and return the run's name and the monitor's JSON output."""
     terminal = Terminal(workspace, log, *options)
     try:
-        assert terminal.process.wait(280) == 0, terminal.text
+        assert terminal.wait_for_exit(280) == 0, terminal.text
     finally:
         terminal.process.terminate()
     name = terminal.run().name

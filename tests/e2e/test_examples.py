@@ -60,7 +60,7 @@ def test_same_weights_example_with_killed_rank_ends_with_weights_of_single_group
     eventually(lambda: logs[1].exists() and "groups 2" in logs[1].read_text(), 90, "both groups train")
     (pid,) = re.findall(r"rank 0 is process (\d+)", logs[1].read_text())
     os.kill(int(pid), signal.SIGKILL)
-    assert [terminal.process.wait(120) for terminal in terminals] == [0, 0]
+    assert [terminal.wait_for_exit(120) for terminal in terminals] == [0, 0]
     restarted = logs[1].read_text().split("rank 0 is process")[2]
     assert "groups 2" in restarted, "the restarted group must rejoin the quorum"
     fingerprints = [re.findall(r"fingerprint of the weights .*: (\w{16})", log.read_text()) for log in logs]
@@ -75,7 +75,7 @@ def test_ddp_example_finishes_with_same_weights_in_both_groups(workspace: Worksp
     script = ("--script=examples/train_ddp.py", "--method=ddp", "--replicas=2")
     terminal = Terminal(shell, tmp_path / "run", *script, "--", "100")
     run = terminal.run()
-    assert terminal.process.wait(200) == 0
+    assert terminal.wait_for_exit(200) == 0
     final_weights = [
         re.findall(r"done after step 100: .* weights (\S+)", run.log(group, "out").read_text()) for group in (0, 1)
     ]

@@ -49,7 +49,7 @@ def test_run_of_released_version_resumes_with_expected_losses(
     terminal = Terminal(
         old_workspace, tmp_path / "terminal", "--resume", run, "--replicas=1", "--", "--training.steps=22"
     )
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     events = map(json.loads, terminal.run().events(0).read_text().splitlines())
     losses = {event["step"]: event["loss"] for event in events if event["kind"] == "metrics"}
     assert list(losses) == [21, 22], "the run must resume after the stored step"

@@ -120,7 +120,7 @@ def test_reported_goodput_of_replica_groups_matches_wall_clock_after_faults(
     finally:
         shell.launcher("cancel", timed.run.name, "--now")
         terminal.process.kill()
-        terminal.process.wait(30)
+        terminal.wait_for_exit(30)
 
 
 @pytest.mark.release
@@ -138,4 +138,4 @@ def test_reported_goodput_of_user_command_matches_wall_clock_after_rollback(
     finally:
         workspace.launcher("cancel", timed.run.name, "--now")
         terminal.process.kill()
-        terminal.process.wait(30)
+        terminal.wait_for_exit(30)

@@ -73,7 +73,7 @@ def test_local_run_recovers_from_drill_and_saves_on_ctrl_c(shell: Workspace, tra
     eventually(lambda: (0, healed_step + 5) in hashes_and_validation_losses(run), 60, "both groups keep training")
 
     os.killpg(training_terminal.process.pid, signal.SIGINT)
-    assert training_terminal.process.wait(90) == 130, training_terminal.text
+    assert training_terminal.wait_for_exit(90) == 130, training_terminal.text
     eventually(lambda: not processes_mentioning(run.name), 20, "no process is left")
     assert "cancelled by" in shell.launcher("monitor", run.name, "--once", code=3)
     assert [path.name for path in run.checkpoints.iterdir()] == [f"step-{last_step(run)}"]
@@ -109,7 +109,7 @@ def test_run_uploaded_after_storage_outage_resumes_from_bucket_with_same_weights
     old.path.rename(old.path.with_name("lost"))
     arguments = ("--resume", f"{address}/checkpoint/step-3", "--replicas=1", "--storage=off")
     terminal = Terminal(shell, tmp_path / "terminal", *arguments)
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     new = terminal.run()
     logs = [log.read_text() for log in (old.path.with_name("lost") / f"{old.name}_0.out", new.log(0, "out"))]
     steps, fingerprints = (
@@ -165,7 +165,7 @@ def test_pipeline_parallel_weights_are_unaffected_by_killed_rank(shell: Workspac
         assert "verdict: PASSED" in shell.launcher("drill", "kill-rank", disturbed.run().name, "--yes", timeout=150)
     finally:
         os.killpg(disturbed.process.pid, signal.SIGINT)
-        disturbed.process.wait(90)
+        disturbed.wait_for_exit(90)
     actual = hashes_and_validation_losses(disturbed.run())
     last = max(step for rank, step in actual if rank >= 0)
 
@@ -201,7 +201,7 @@ def test_nondeterministic_model_disables_silent_data_corruption_check_and_restar
     terminal = Terminal(
         shell, tmp_path / "terminal", "configs/debug-cpu.toml", "--replicas=2", "--compare-every=2", *flags
     )
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     run = terminal.run()
     event_logs = [run.events(replica).read_text() for replica in (0, 1)]
     assert all(events.count('"committed":true') == 8 for events in event_logs)

@@ -35,7 +35,7 @@ def test_command_killed_while_overwriting_checkpoint_resumes_from_previous_save(
     workspace: Workspace, tmp_path: Path
 ) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out kill")
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 6]
     assert {path.name for path in (tmp_path / "out").glob("*.pt")} == {"last.pt", "best.pt", "model.pt"}
 
@@ -45,7 +45,7 @@ def test_command_killed_while_overwriting_checkpoint_resumes_from_previous_save(
 def test_command_restarts_after_crash_that_shell_pipeline_hides(workspace: Workspace, tmp_path: Path) -> None:
     (tmp_path / "job.sh").write_text(f"{SCRIPT} {tmp_path}/out crash | tee {tmp_path}/log\n")
     terminal = submit_command(workspace, tmp_path, f"bash {tmp_path}/job.sh")
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 11], "the complete checkpoint of step 10 must be kept"
 
 
@@ -56,7 +56,7 @@ def test_launcher_does_not_alter_checkpoint_that_user_script_saves_on_cancel(
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out")
     eventually(lambda: (tmp_path / "out/last.pt").exists(), 100, "last.pt is saved")
     workspace.launcher("cancel", terminal.run().name)
-    terminal.process.wait(100)
+    terminal.wait_for_exit(100)
     saved = hashlib.sha256((tmp_path / "out/last.pt").read_bytes()).hexdigest()
     assert saved == (tmp_path / "out/digest").read_text()
 
@@ -67,7 +67,7 @@ def test_command_that_restarts_from_scratch_raises_started_over_alert_and_finish
     workspace: Workspace, tmp_path: Path
 ) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out forget")
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 1]
     assert "started_over" in terminal.text
 
@@ -78,7 +78,7 @@ def test_hooks_in_observe_mode_record_checkpoint_without_replacing_files(workspa
     (tmp_path / "out").mkdir()
     command = shlex.split(f"{SCRIPT} {tmp_path}/out crash")
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--hooks=observe", "--", *command)
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 11]
     records = [read_record(path) for path in terminal.run().path.glob(f"ranks/*/*{SAVED_SUFFIX}")]
     assert records

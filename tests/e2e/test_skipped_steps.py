@@ -46,7 +46,7 @@ def train(workspace: Workspace, log: Path, *options: str) -> str:
     options = ("configs/debug-cpu.toml", "--device=cpu", "--max-skipped-steps=2", *options)
     terminal = Terminal(workspace, log, *options, "--", *flags)
     try:
-        assert terminal.process.wait(240) == 0, terminal.text
+        assert terminal.wait_for_exit(240) == 0, terminal.text
     finally:
         terminal.process.terminate()
     return terminal.text + terminal.run().log(0, "out").read_text()

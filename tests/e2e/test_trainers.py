@@ -64,7 +64,7 @@ def test_torchtitan_train_command_heals_killed_group_with_same_weights(titan_she
         assert list(committed_steps(run)) == [1], "group 0 must not restart"
     finally:
         terminal.process.send_signal(signal.SIGINT)
-        terminal.process.wait(120)
+        terminal.wait_for_exit(120)
 
 
 @pytest.mark.release
@@ -75,7 +75,7 @@ def test_monitor_reports_torchtitan_step_numbers_after_resume_from_checkpoint(
     command = titan_command(tmp_path, 1, "--training.steps=12", "--checkpoint.enable", "--checkpoint.interval=4")
     shell = titan_shell.with_env({"CRASH_AT": "7"})
     terminal = Terminal(shell, tmp_path / "terminal", "--replicas=1", "--device=cpu", "--", *command)
-    assert terminal.process.wait(240) == 0, terminal.text
+    assert terminal.wait_for_exit(240) == 0, terminal.text
     assert "RECOVERED: commits again at step 5" in terminal.text
     assert "finished at step 12" in terminal.text
 
@@ -89,7 +89,7 @@ def test_torchtitan_without_fsdp_in_shell_script_fails_because_groups_would_trai
     (tmp_path / "train.sh").write_text(command.format(replica="$REPLICA_GROUP_ID", replicas=2))
     arguments = ("--replicas=2", "--device=cpu", "--", "bash", str(tmp_path / "train.sh"))
     terminal = Terminal(titan_shell, tmp_path / "terminal", *arguments)
-    assert terminal.process.wait(240) != 0, terminal.text
+    assert terminal.wait_for_exit(240) != 0, terminal.text
     assert "each group would train a separate model" in terminal.text
 
 
@@ -107,7 +107,7 @@ def test_transformers_and_lightning_scripts_resume_after_rank_is_killed_or_stopp
     eventually(lambda: len(committed_steps(run).get(1, ())) > 70, 90, "the command trains")
     os.kill(rank_of(run, 0).pid, signal_number)
 
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     first, second = committed_steps(run).values()
     assert first[0] == 0
     assert second[0] % 50 == 0
@@ -122,6 +122,6 @@ def test_accelerate_launch_resumes_after_rank_is_killed(workspace: Workspace, tm
     launch = ("accelerate", "launch", "--multi_gpu", "--num_processes=2", "--mixed_precision=bf16")
     command = ("--device=cpu", "--", *launch, str(TRAINERS / "with_accelerate.py"), str(tmp_path), "80")
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
-    assert terminal.process.wait(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) == 0, terminal.text
     first, second = committed_steps(terminal.run()).values()
     assert (first[0], second[0], second[-1]) == (0, 20, 79)

@@ -16,7 +16,7 @@ import pytest
 from launcher.data.assets import debug
 from launcher.run.directory import Outputs, RunDir
 from tests.support.paths import REPOSITORY
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, slowdown
 
 #: A Llama with fast steps. Half of a step's cost is proportional to the number of parameters.
 TINY_LLAMA = """
@@ -51,7 +51,7 @@ class Workspace:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=timeout,
+            timeout=timeout * slowdown(),
             check=False,
         )
         assert result.returncode == code, f"{argv} exited with {result.returncode}:\n{result.stdout}"
@@ -99,6 +99,10 @@ class Terminal:
 
     def wait_for_output(self, text: str, seconds: float = 90) -> None:
         eventually(lambda: text in self.text, seconds, text)
+
+    def wait_for_exit(self, seconds: float) -> int:
+        eventually(lambda: self.process.poll() is not None, seconds, "`launcher submit` exits")
+        return self.process.returncode
 
     def wait_while_training(self) -> int:
         """Return the exit code of a run of any length. Fail if the groups' logs stop growing for two minutes."""
