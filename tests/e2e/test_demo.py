@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -42,6 +43,7 @@ def is_cleaned_up(demo: subprocess.Popen[str]) -> bool:
 
 @pytest.mark.timeout(600)
 def test_demo_run_with_node_loss_ends_with_same_weights_as_undisturbed_run(workspace: Workspace) -> None:
+    shutil.rmtree(workspace.outputs.nodes, ignore_errors=True)  # Forget the node failures that earlier tests injected.
     with start_demo(workspace, "--cluster=slurm") as demo:
         output, _ = demo.communicate(timeout=570)
     assert demo.returncode == 0, output
