@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
 
 from launcher.lighthouse import LighthouseDir
-from launcher.tools.sandbox import Sandbox
+from launcher.tools.sandbox import SLURM_CONF, Sandbox
 from tests.support.slurm_training import start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
@@ -28,7 +30,11 @@ def sandbox() -> Iterator[Sandbox]:
     if os.geteuid() != 0:
         pytest.skip("a Slurm sandbox needs root")
     sandbox = Sandbox(Path(f"/run/tft-test-l{os.getpid()}"))
-    sandbox.up(4)
+    # Slurm pings the nodes three times per SlurmdTimeout, and retries a dead slurmd for MessageTimeout (10 s). If those
+    # retries outlast the ping interval, it sometimes marks healthy nodes as down too.
+    conf = re.sub(r"(?m)^SlurmdTimeout=.*", "SlurmdTimeout=40", SLURM_CONF)
+    with mock.patch("launcher.tools.sandbox.SLURM_CONF", conf):
+        sandbox.up(4)
     yield sandbox
     sandbox.down()
 
