@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -28,13 +28,14 @@ from benchmarks.support.lighthouse_traffic import GroupSimulator
 QUORUM_TIMEOUT_SECONDS, PAUSE_SECONDS = 10.0, 0.5
 #: A long timeout keeps an overloaded simulator from losing groups.
 JOIN_TIMEOUT_MS = 120_000
+START_TIMEOUT_SECONDS = 60.0
 REPOSITORY = Path(__file__).parent.parent
 
 
 def run_supervisor(pipe: Connection, heartbeat_ms: int) -> None:
     """Run a lighthouse and parse its output, as the supervisor does. Call this in a separate process."""
     from launcher.common.events import append_events
-    from launcher.common.system import start_detached, terminate_processes
+    from launcher.common.system import start_detached, terminate_processes, wait_until
     from launcher.lighthouse.relay import Relay
     from launcher.lighthouse.server_output import ServerOutputReader
 
@@ -46,8 +47,8 @@ def run_supervisor(pipe: Connection, heartbeat_ms: int) -> None:
     server = start_detached([sys.executable, program, *flags], listener.write_fd, env)
 
     try:
-        while listener.endpoint is None:
-            time.sleep(0.1)
+        if not wait_until(lambda: listener.endpoint is not None, START_TIMEOUT_SECONDS):
+            sys.exit(f"error: the lighthouse did not start within {START_TIMEOUT_SECONDS:g} s")
         relay = Relay(lambda: listener.endpoint and socket.create_connection(listener.endpoint))
         pipe.send(("127.0.0.1", relay.port))
 
@@ -68,10 +69,12 @@ def start_supervisor(heartbeat_ms: int) -> Iterator[Connection]:
     ours, theirs = context.Pipe()
     running = context.Process(target=run_supervisor, args=(theirs, heartbeat_ms))
     running.start()
+    theirs.close()  # Otherwise, `recv` would wait forever for a supervisor that has exited.
     try:
         yield ours
     finally:
-        ours.send(False)
+        with suppress(BrokenPipeError):
+            ours.send(False)
         running.join(10)
         running.kill()
 
