@@ -128,7 +128,8 @@ baselines were not measured with such groups.
 **Goodput** is the rate of new samples, relative to steps without any overhead. It is calculated from the mean losses
 above, for these failures: {shares}. All systems save every {ASSUMED.checkpoints:.0f} minutes, and HSDP more often if
 that pays off. Only the failure rate varies. A real run on more GPUs has more groups and takes minutes to start one, so
-the [break-even size](../../docs/getting-started/when-to-use.md#break-even-size) is larger than these figures suggest.
+the [break-even size](../../docs/getting-started/when-to-use.md#break-even-size) is larger than these figures suggest,
+and HSDP can win at sizes where it loses here.
 As a check, a mixed run with the elastic batch had {len(mixed["events"])} events at random times in
 {mixed["seconds"] / 60:.1f} minutes. Its goodput was {measured:.1%}, against a calculated {predicted:.1%}.
 
