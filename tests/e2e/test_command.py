@@ -44,6 +44,7 @@ def submit_torchrun(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[.
         terminal.process.kill()
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_unmodified_user_script_recovers_from_killed_stopped_and_hung_ranks(
     workspace: Workspace, tmp_path: Path, wandb_server: WandbServer
@@ -92,6 +93,7 @@ def test_shared_memory_left_by_killed_spawned_ranks_does_not_block_next_attempt(
     assert not Path("/dev/shm", f"of-{tmp_path.name}").exists()
 
 
+@pytest.mark.release
 def test_script_has_same_process_environment_as_under_plain_torchrun(workspace: Workspace, tmp_path: Path) -> None:
     (tmp_path / "usual").mkdir()
     (tmp_path / "here").mkdir()

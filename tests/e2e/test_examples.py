@@ -132,6 +132,7 @@ def test_local_sgd_example_recovers_from_killed_rank(shell: Workspace, sandbox: 
     assert len(final_lines[0]) == 1
 
 
+@pytest.mark.release
 @pytest.mark.slurm
 @pytest.mark.timeout(120)
 def test_script_receives_arguments_unchanged(shell: Workspace, sandbox: Sandbox, hostile_dir: Path) -> None:

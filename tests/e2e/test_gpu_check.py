@@ -27,6 +27,7 @@ def project(cluster: Workspace, tmp_path: Path) -> Workspace:
     return Workspace(root, cluster.env)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("where", ["slurm", "local"])
 def test_gpu_check_runs_node_check_with_profile_variables_and_raised_open_file_limit(

@@ -17,8 +17,9 @@ RANK=1 LOCAL_RANK=1 python "$@" && wait
 """
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("survivor", ["raises", pytest.param("exits", marks=pytest.mark.release)])
+@pytest.mark.parametrize("survivor", ["raises", "exits"])
 def test_interrupted_sharded_save_resumes_both_ranks_from_previous_step(
     workspace: Workspace, tmp_path: Path, survivor: str
 ) -> None:

@@ -355,6 +355,7 @@ def test_gpu_check_fails_if_cuda_visible_devices_hides_all_gpus(monkeypatch: pyt
         query_gpus()
 
 
+@pytest.mark.release
 def test_detect_machine_suggests_other_cuda_build_if_torch_cannot_use_gpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,10 +25,8 @@ def titan_trainer(trainer: Callable[..., Any]) -> Callable[..., Any]:
     return lambda *flags, **kwargs: trainer(*flags, kind=TorchtitanTrainer, **kwargs)
 
 
-@pytest.mark.parametrize(
-    "model",
-    ["--model.sizes.no_tied_embeddings", pytest.param("--model.sizes.tied_embeddings", marks=pytest.mark.release)],
-)
+@pytest.mark.release
+@pytest.mark.parametrize("model", ["--model.sizes.no_tied_embeddings", "--model.sizes.tied_embeddings"])
 def test_built_in_and_torchtitan_trainers_give_same_losses_and_load_each_others_checkpoints(
     trainer: Callable[..., Any], titan_trainer: Callable[..., Any], tmp_path: Path, model: str
 ) -> None:

@@ -78,6 +78,7 @@ def as_number(value: float | str | None) -> float:
     return parse_time(value) if isinstance(value, str) else value or 0.0
 
 
+@pytest.mark.release
 def test_incidents_from_any_subset_of_logs_are_correct_or_marked_unknown(recorded_logs: Path) -> None:
     expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
     groups = [replica["id"] for replica in expected["replicas"]]

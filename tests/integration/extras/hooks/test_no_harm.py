@@ -110,6 +110,7 @@ def test_hooks_lose_no_files_if_backups_are_copies(first: int, count: int) -> No
     try_scripts(first, count, "--copies")
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("site", ["scratch", "full-disk", "stop-signal"])
 def test_hooks_do_no_harm_on_second_file_system_on_full_disk_and_after_stop_signal(site: str) -> None:

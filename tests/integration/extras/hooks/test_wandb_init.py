@@ -88,6 +88,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
             shell.process.wait(60)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(200)
 def test_restart_continues_same_wandb_run(shell: Shell) -> None:
     shell.run("""
