@@ -19,11 +19,9 @@ def titan() -> Any:
     os.environ.update(
         TFT_DEVICE="cpu", LOCAL_RANK="0", RANK="0", WORLD_SIZE="1", MASTER_ADDR="127.0.0.1", MASTER_PORT="29871"
     )
-    import torch
 
     from launcher.train import trainer
 
-    torch.set_num_threads(1)
     trainer.load_torchtitan(RankSettings.from_env(), ["--model.name=module:recipe"])
     from launcher.train.extras import titan4
 

@@ -6,7 +6,6 @@ import multiprocessing
 from collections.abc import Callable
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from launcher.train.runtime.import_patches import prepare_device
@@ -44,7 +43,6 @@ def run_on_ranks(count: int, function: Callable[..., Any]) -> list[Any]:
 
 def _run_rank(rank: int, count: int, port: int, function: Callable[..., Any], writer: Any) -> None:
     prepare_device("cpu")
-    torch.set_num_threads(1)
     store = dist.TCPStore("127.0.0.1", port)
     dist.init_process_group("gloo", rank=rank, world_size=count, store=store)
     writer.send(function(rank))

@@ -33,7 +33,6 @@ UNUSED = timedelta()
 
 def run_node(pipe: Connection) -> None:
     """Enter a new network namespace, and then call the functions that arrive on ``pipe`` and send their results."""
-    torch.set_num_threads(1)
     pipe.send(ctypes.CDLL(None).unshare(CLONE_NEWNET))
     while True:
         function, arguments = pipe.recv()
