@@ -28,6 +28,7 @@ from tests.support.events import (
     with_manifest,
 )
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.guardian_decisions import guardian_actions
 
 
@@ -59,7 +60,7 @@ def test_new_run_waits_for_previous_runs_slow_epilog_before_it_claims_the_lighth
         fake_run.on("squeue", out=squeue_line("COMPLETING" if clock[0] < 600 else "CANCELLED"))
 
     monkeypatch.setattr(registry.time, "monotonic", lambda: clock[0])
-    monkeypatch.setattr(registry.time, "sleep", sleep)
+    replace_sleep(monkeypatch, sleep)
     sleep(0)
     lighthouse.claim(2, "hsdp", Slurm(fake_run))
     assert lighthouse.current_claim().run == 2

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 
 import pytest
 import submitit
@@ -16,6 +15,7 @@ from launcher.jobs.api import Run
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.paths import REPOSITORY
 from tests.support.slurm_queue import set_task_states
 
@@ -25,7 +25,7 @@ def submitted_run(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(api, "SLURM_POLL_INTERVAL_SECONDS", 0.001)
     monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 0.003)
     monkeypatch.setattr(api, "Slurm", lambda: Slurm(fake_run))
-    monkeypatch.setattr(time, "sleep", lambda seconds: None)
+    replace_sleep(monkeypatch, lambda seconds: None)
     set_task_states(fake_run, "RUNNING", "PENDING")
     return Run(run)
 
@@ -120,7 +120,7 @@ def test_run_wait_keeps_waiting_while_failed_tasks_may_still_be_requeued(
             set_task_states(fake_run, "COMPLETED", "COMPLETED")
             run.finished.touch()
 
-    monkeypatch.setattr(time, "sleep", sleep)
+    replace_sleep(monkeypatch, sleep)
     assert submitted_run.wait()
 
 

@@ -17,6 +17,7 @@ from launcher.run import mailbox
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import calls_of, failed_run, set_task_states
 
@@ -37,7 +38,7 @@ def test_cancel_does_not_wait_for_a_completing_task_whose_replacement_is_running
         assert len(sleeps) == 1, "only the replacement is waited for"
         fake_run.on("squeue", out=f"{replaced}70|70|0|CANCELLED|w1|N/A|(null)|main|None\n")
 
-    monkeypatch.setattr("time.sleep", sleep)
+    replace_sleep(monkeypatch, sleep)
     cancel.cancel(run, Slurm(fake_run), print)
     assert ("scancel", "50", "70") in fake_run.calls
 
@@ -103,7 +104,7 @@ def test_cancel_stops_a_failed_task_that_the_guardian_requeues(
         assert failed_run.cancel_marker.exists(), "a task that starts now must exit on its own"
         set_task_states(fake_run, next(states, "CANCELLED"))  # The guardian has not seen the cancellation yet.
 
-    monkeypatch.setattr("time.sleep", sleep)
+    replace_sleep(monkeypatch, sleep)
     messages: list[str] = []
     cancel.cancel(failed_run, Slurm(fake_run), messages.append)
 
@@ -125,7 +126,7 @@ def test_cancel_waits_for_running_task_to_save_and_cancels_other_tasks_immediate
         (checkpointed_run.path / "checkpoint" / "step-7").mkdir(parents=True)
         set_task_states(fake_run, "COMPLETED", "CANCELLED")
 
-    monkeypatch.setattr("time.sleep", finish_tasks)
+    replace_sleep(monkeypatch, finish_tasks)
     cancel.cancel(checkpointed_run, Slurm(fake_run), messages.append)
 
     assert messages[-1].startswith("tft-50 is cancelled. Its state after step 7 is saved: ")
@@ -144,7 +145,7 @@ def test_cancel_asks_a_custom_script_to_save_and_waits_before_calling_scancel(
         assert not calls_of(fake_run, "scancel"), "Slurm would kill them after 30 seconds"
         set_task_states(fake_run, "COMPLETED")
 
-    monkeypatch.setattr("time.sleep", finish_tasks)
+    replace_sleep(monkeypatch, finish_tasks)
     messages: list[str] = []
     cancel.cancel(run, Slurm(fake_run), messages.append)
     assert messages[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
@@ -163,7 +164,7 @@ def test_cancel_keeps_waiting_for_the_save_after_squeue_times_out(
         else:
             fake_run.on("squeue", code=1, err="Socket timed out")
 
-    monkeypatch.setattr("time.sleep", sleep)
+    replace_sleep(monkeypatch, sleep)
     cancel.cancel(checkpointed_run, Slurm(fake_run), print)
     assert list(states) == []
     assert calls_of(fake_run, "scancel") == [("scancel", "50")]
@@ -173,7 +174,7 @@ def test_cancel_creates_its_marker_file_and_succeeds_on_a_full_disk(
     checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING")
-    monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "COMPLETED"))
+    replace_sleep(monkeypatch, lambda seconds: set_task_states(fake_run, "COMPLETED"))
     messages: list[str] = []
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # Every write fails.

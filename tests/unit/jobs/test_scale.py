@@ -23,6 +23,7 @@ from launcher.slurm import new_tasks
 from launcher.slurm.commands import Slurm
 from launcher.slurm.slurm_records import Node
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import calls_of, failed_run, set_task_states
 
@@ -147,7 +148,7 @@ def test_scale_up_waits_for_exiting_groups_before_resubmitting_and_warns_if_the_
     run.submission.write_text(json.dumps(SUBMISSION))
     set_task_states(fake_run, "RUNNING", "COMPLETING")
     with monkeypatch.context() as patch:  # Threads of other tests sleep too, and must not change the states later.
-        patch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
+        replace_sleep(patch, lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
         scale.scale(run, 2, Slurm(fake_run), {}, print)
     assert "--array=1" in calls_of(fake_run, "sbatch")[0]
 
@@ -259,6 +260,6 @@ def test_scale_up_does_not_resubmit_a_group_that_is_being_requeued(
     failed_run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed_run.submission.write_text(json.dumps(SUBMISSION))
-    monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "PENDING"))
+    replace_sleep(monkeypatch, lambda seconds: set_task_states(fake_run, "PENDING"))
     scale.scale(failed_run, 2, Slurm(fake_run), {}, print)
     assert ["--array=1" in call for call in calls_of(fake_run, "sbatch")] == [True]

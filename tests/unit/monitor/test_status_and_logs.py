@@ -18,6 +18,7 @@ from launcher.monitor.logs.rank_logs import read_tail
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 
 Command = Callable[..., tuple[int, str, str]]
 
@@ -119,7 +120,7 @@ def test_logs_command_follows_new_lines_until_run_ends(crashed_run: RunDir, monk
         if text == "half\n":
             crashed_run.finished.touch()
 
-    monkeypatch.setattr("time.sleep", write_more)
+    replace_sleep(monkeypatch, write_more)
     lines: list[str] = []
     print_logs(crashed_run, [log], 10, follow=True, echo=lines.append, note=lambda line: None)
     assert lines == ["output of replica 0", "first half", "last"]

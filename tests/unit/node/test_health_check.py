@@ -11,6 +11,7 @@ import pytest
 
 from launcher.common.system import wait_until
 from launcher.node import gpus, health_check
+from tests.support.fake_sleep import replace_sleep
 from tests.support.nvml import Nvml, nvml
 
 __all__ = ["nvml"]
@@ -74,7 +75,7 @@ def test_health_check_fails_on_newly_lost_infiniband_link_unless_all_links_are_d
 def test_health_check_waits_for_killed_ranks_to_free_gpu_memory(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     monkeypatch.setattr(gpus, "MEMORY_RELEASE_TIMEOUT_SECONDS", 60.0)
-    monkeypatch.setattr("time.sleep", lambda seconds: nvml.free.clear())
+    replace_sleep(monkeypatch, lambda seconds: nvml.free.clear())
     assert health_check.check_node("cuda", 1) == ""
 
 

@@ -17,6 +17,7 @@ from launcher.lighthouse.relay import Relay
 from launcher.node.task_context import TaskContext
 from launcher.run.directory import Outputs
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.task_start import env, join_task, launch_spec_of
 
 __all__ = ["env", "join_task"]
@@ -80,7 +81,7 @@ def test_task_waits_until_lighthouse_address_is_published(
         folder = LighthouseDir.for_url(Outputs(Path("outputs").absolute()), url)
         folder.publish(Address(url=url, host="h", pid=1, identity="", user="me"), "ours")
 
-    monkeypatch.setattr("time.sleep", publish)
+    replace_sleep(monkeypatch, publish)
 
     assert join_task(env).manifest.lighthouse == url
     assert "no lighthouse is published" in capsys.readouterr().err

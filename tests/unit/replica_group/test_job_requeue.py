@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from launcher.replica_group.job_requeue import JobRequeue
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.runs import MANIFEST
 
 
@@ -38,7 +38,7 @@ def test_requeue_with_reservation_nodelist_or_features_excludes_node_only_if_sba
 def test_job_requeue_is_marked_impossible_without_retries_if_scontrol_is_missing(
     run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("a missing program must not be retried"))
+    replace_sleep(monkeypatch, lambda seconds: pytest.fail("a missing program must not be retried"))
     slurm = Slurm(env={"PATH": str(tmp_path)})
     checked, unchecked = job_requeue(run, slurm), job_requeue(run, slurm)
     checked.check_job(is_requested=False)

@@ -29,6 +29,7 @@ from launcher.tools.faults import FAULTS, DrillTarget, adapt_to_plain_command
 from launcher.train.runtime.injected_faults import END_SLOWDOWNS
 from tests.support.events import add_commits, add_event, add_quorum, apply_all, training_state, with_manifest
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 from tests.support.paths import REPOSITORY
 from tests.support.recorded_logs import unpack_recording
 
@@ -296,7 +297,7 @@ def test_node_down_drill_resumes_node_if_interrupted(
     def interrupt(seconds: float) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("time.sleep", interrupt)
+    replace_sleep(monkeypatch, interrupt)
     with pytest.raises(KeyboardInterrupt):
         take_node_down()
     assert node_updates(commands) == ["Reason=drill", "State=RESUME"]

@@ -13,7 +13,7 @@ import pytest
 from launcher.common.events import read_events
 from launcher.extras.hooks import copies, file_systems
 from launcher.extras.hooks.file_systems import FileSystem, file_system_of
-from launcher.extras.own_command.saves import interrupted_save
+from tests.support.fake_sleep import replace_sleep
 from tests.support.hooked_scripts import HookedScript
 
 #: Makes the hooks in the script's process detect NFS, and defines a training loop that calls ``save`` every two steps.
@@ -49,7 +49,7 @@ def save(step):
 def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Skip the launcher's waits for other nodes' caches, and return their durations."""
     seconds: list[float] = []
-    monkeypatch.setattr(interrupted_save.time, "sleep", seconds.append)
+    replace_sleep(monkeypatch, seconds.append)
     return seconds
 
 

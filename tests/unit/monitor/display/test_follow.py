@@ -21,6 +21,7 @@ from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.events import squeue_line
 from tests.support.fake_commands import FakeRun
+from tests.support.fake_sleep import replace_sleep
 
 
 def follow(run: RunDir, fake_run: FakeRun) -> tuple[int, str]:
@@ -86,7 +87,7 @@ def test_monitor_exports_ended_early_finding_if_queued_run_is_cancelled_long_aft
         if any(call[0] == "squeue" for call in fake_run.calls):  # Another thread queries Slurm.
             fake_run.on("squeue", out=squeue_line("CANCELLED"))
 
-    monkeypatch.setattr("time.sleep", sleep)
+    replace_sleep(monkeypatch, sleep)
     fake_run.on("squeue", out=squeue_line("PENDING"))
     monkeypatch.setattr(poll_schedule, "NO_TASKS_TIMEOUT_SECONDS", 0.5)
     monitor.follow_run(
@@ -146,7 +147,7 @@ def test_wait_for_run_start_reports_error_of_run_that_failed_to_start(
     queued_run.log(0, "err").write_text("error: no lighthouse is published: do this\n")
     monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
     # The job has left the queue by the next poll.
-    monkeypatch.setattr("time.sleep", lambda seconds: fake_run.on("squeue", "--noheader", out=""))
+    replace_sleep(monkeypatch, lambda seconds: fake_run.on("squeue", "--noheader", out=""))
     output: list[str] = []
     with pytest.raises(CriticalError, match="no lighthouse is published"):
         monitor.wait_for_run_start(queued_run, echo=output.append, slurm=Slurm(fake_run))
@@ -166,7 +167,7 @@ def test_wait_for_run_start_reports_task_waiting_for_lighthouse(
     queued_run.path.mkdir()
     queued_run.log(0, "err").write_text("[2026-11-20 15:00:02] no lighthouse is published. This replica group waits\n")
     monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr("time.sleep", lambda seconds: queued_run.manifest_path.touch())
+    replace_sleep(monkeypatch, lambda seconds: queued_run.manifest_path.touch())
     output: list[str] = []
     monitor.wait_for_run_start(queued_run, echo=output.append, slurm=Slurm(fake_run))
     assert "no lighthouse is published" in output[0]
@@ -180,7 +181,7 @@ def test_wait_for_run_start_reports_run_as_starting_once_slurm_runs_its_task(
     fake_run.on("squeue", "--noheader", out=f"77|77|0|RUNNING|worker-0|{start_time}|(null)|main|None\n")
     queued_run.path.mkdir()
     monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr("time.sleep", lambda seconds: queued_run.manifest_path.touch())
+    replace_sleep(monkeypatch, lambda seconds: queued_run.manifest_path.touch())
     output: list[str] = []
     monitor.wait_for_run_start(queued_run, echo=output.append, slurm=Slurm(fake_run))
     assert output[0].endswith("run tft-77 is starting: Slurm is running 1 task")

@@ -18,12 +18,13 @@ from launcher.train.runtime.injected_faults import (
     InjectedDelay,
     end_slowdowns,
 )
+from tests.support.fake_sleep import replace_sleep
 from tests.support.paths import REPOSITORY
 
 
 def test_injected_delays_last_until_end_slowdowns_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
-    monkeypatch.setattr("time.sleep", waits.append)
+    replace_sleep(monkeypatch, waits.append)
     callbacks: list[Callable[[], None]] = []
     InjectedDelay(callbacks.append)
     InjectedDelay(callbacks.append)
