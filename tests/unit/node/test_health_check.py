@@ -163,8 +163,12 @@ def test_health_check_reports_hung_nvidia_driver_after_timeout(nvml: Nvml, monke
     shorten_timeouts(monkeypatch, "the NVIDIA driver")
     release = threading.Event()
     monkeypatch.setattr(nvml, "nvmlInit", lambda: release.wait(10), raising=False)
+    older_threads = set(threading.enumerate())
     assert health_check.check_node("cuda", 1) == "the NVIDIA driver did not respond in time"
+
     release.set()
+    for thread in set(threading.enumerate()) - older_threads:  # The check must not continue during later tests.
+        thread.join(60)
 
 
 @pytest.mark.usefixtures("nvml")
