@@ -147,9 +147,8 @@ def test_scale_up_waits_for_exiting_groups_before_resubmitting_and_warns_if_the_
 ) -> None:
     run.submission.write_text(json.dumps(SUBMISSION))
     set_task_states(fake_run, "RUNNING", "COMPLETING")
-    with monkeypatch.context() as patch:  # Threads of other tests sleep too, and must not change the states later.
-        replace_sleep(patch, lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
-        scale.scale(run, 2, Slurm(fake_run), {}, print)
+    replace_sleep(monkeypatch, lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
+    scale.scale(run, 2, Slurm(fake_run), {}, print)
     assert "--array=1" in calls_of(fake_run, "sbatch")[0]
 
     set_task_states(fake_run, "RUNNING", "COMPLETING")
