@@ -62,7 +62,9 @@ def measure_events(events: Sequence[Event], run: ScaledRun, rng: random.Random, 
     for event in events:
         if event.is_fatal and run.system.rolls_back:
             run.measure(SAVE, phase=0)
+        before = run.steps()[-1]
         lost = record["lost_seconds"][event.name] = run.measure(event, 0 if event is SAVE else rng.random())
+        record.setdefault("missing_group_seconds", {})[event.name] = run.missing_group_seconds(before)
         print(f"{time.strftime('%H:%M:%S')}   {event.name}: {lost} s", flush=True)
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple, NotRequired, TypedDict
 
 from benchmarks.support import scale
 from benchmarks.support.scaled_systems import System
-from benchmarks.support.step_log import Process, Step, lost_seconds, read_steps
+from benchmarks.support.step_log import Process, Step, lost_seconds, missing_group_seconds, read_steps
 from benchmarks.support.trials import production_cluster
 from tests.production_cluster.cluster import Cluster
 from tests.support.waiting import eventually
@@ -34,6 +34,8 @@ class Record(TypedDict):
     """The durations of steps without failures."""
     lost_seconds: dict[str, float]
     """The training time that each event cost, by its name."""
+    missing_group_seconds: NotRequired[dict[str, float]]
+    """The part of that time that results from smaller steps. With an elastic batch, the rest is the pause."""
     mixed: NotRequired[MixedRecord]
 
 
@@ -113,6 +115,11 @@ class ScaledRun:
     def lost_seconds(self, steps: Sequence[Step]) -> float:
         """Return the time that ``steps`` lost against this system's own failure-free steps."""
         return lost_seconds(steps, scale.SAMPLES_PER_STEP / statistics.median(self.step_seconds))
+
+    def missing_group_seconds(self, since: Step) -> float:
+        """Return the time that the steps after ``since`` lost by having less than a full batch."""
+        steps = [step for step in self.steps()[:-1] if step.t >= since.t]  # The latest step may be partly logged.
+        return round(missing_group_seconds(steps, scale.SAMPLES_PER_STEP, statistics.median(self.step_seconds)), 1)
 
     def request_save(self) -> None:
         """Make the system save after the running step, which must have only just started."""

@@ -53,3 +53,8 @@ def read_steps(folder: Path, *, counts_first_steps: bool = True) -> list[Step]:
 def lost_seconds(steps: Sequence[Step], samples_per_second: float) -> float:
     """Return how much longer the steps after the first one took than their samples need at the given rate."""
     return steps[-1].t - steps[0].t - sum(len(step.samples) for step in steps[1:]) / samples_per_second
+
+
+def missing_group_seconds(steps: Sequence[Step], full_samples: int, step_seconds: float) -> float:
+    """Return the part of `lost_seconds` that results from steps with fewer than ``full_samples`` samples."""
+    return step_seconds * sum(1 - len(step.samples) / full_samples for step in steps[1:])

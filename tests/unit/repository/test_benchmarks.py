@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.support import results
-from benchmarks.support.step_log import Process, lost_seconds, read_steps
+from benchmarks.support.step_log import Process, lost_seconds, missing_group_seconds, read_steps
 from benchmarks.support.trials import format_cell
 from launcher.tools.gpu_check.script_progress import ScriptProgress
 
@@ -135,6 +135,14 @@ def test_samples_of_a_missing_or_healing_group_count_as_lost_time(tmp_path, coun
     write_step_log(tmp_path / "worker-0-7", *((4 * step, step, 0, [f"a{step}"]) for step in range(4)))
     write_step_log(tmp_path / "worker-1-7", (8, 2, 1, ["b2"]), (12, 3, 1, ["b3"]))
     assert lost_seconds(read_steps(tmp_path, counts_first_steps=counts_first_steps), samples_per_second=2 / 4) == lost
+
+
+def test_time_lost_to_a_missing_group_excludes_the_pause_of_the_other_groups(tmp_path):
+    write_step_log(tmp_path / "worker-0-7", (0, 0, 0, ["a0"]), (9, 1, 0, ["a1"]), (13, 2, 0, ["a2"]))
+    write_step_log(tmp_path / "worker-1-7", (13, 2, 1, ["b2"]))
+    steps = read_steps(tmp_path)
+    assert lost_seconds(steps, samples_per_second=2 / 4) == 5 + 2
+    assert missing_group_seconds(steps, full_samples=2, step_seconds=4) == 2
 
 
 @pytest.mark.torch
