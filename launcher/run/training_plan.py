@@ -41,6 +41,8 @@ class Plan:
     """Further settings that a resume compares with its own."""
     saves: bool = False
     """Whether the run writes checkpoints."""
+    save_every: int = 0
+    """The checkpoint interval in steps, or 0 for a user's code and in older manifests."""
     keep_latest: int = 0
     """Number of most recent checkpoints to keep on disk, or 0 to keep all."""
     deterministic: bool = False
