@@ -33,11 +33,13 @@ from torchft.checkpointing.pg_transport import PGTransport
 from benchmarks.exchange import receive
 from benchmarks.support.links import SUBNET, Host, hosts
 from benchmarks.support.results import keep
-from launcher.common.protocol.rank_settings import RankSettings
-from launcher.train.membership.heal_transport import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
+from launcher.train.exchange.state_copy import StateCopy
+from launcher.train.membership.heal import MESSAGES_PER_ROUND, allocate_like
 
 #: Number of elements in each tensor of the state.
 ELEMENTS = 8 << 20
+#: Number of TCP connections for bare sockets.
+NUM_STREAMS = 8
 #: The timeout argument of torchft's transport interface.
 TIMEOUT = timedelta(seconds=600)
 #: The transport of a restarted group, which is the only one that is measured at every size.
@@ -52,7 +54,8 @@ Median of {repetitions} transfers between two ranks, timed until the state is in
 kit's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
 state until the new one is verified. In training, all ranks of a group transfer their shards at the same time.
 The tensors are on the CPU. On GPUs, every TCP transport also copies them through host memory, which is not measured.
-PGTransport could use NCCL instead, but torchtitan 0.2.2 always uses HTTPTransport with `num_chunks=0`."""
+With InfiniBand or RoCE, the kit and PGTransport use NCCL instead. torchtitan 0.2.2 always uses HTTPTransport with
+`num_chunks=0`."""
 
 
 def memory(field: str) -> float:
@@ -63,11 +66,11 @@ def memory(field: str) -> float:
 
 
 class BareSockets:
-    """The upper bound: as many TCP streams as the kit uses, from tensor to tensor, with no verification."""
+    """The upper bound: several TCP streams, from tensor to tensor, with no verification."""
 
     def __init__(self, address: str, shards: list[torch.Tensor]) -> None:
         self._server = socket.create_server((address, 0))
-        self._pieces = [piece.numpy() for piece in split_chunks(as_bytes(shards), CHUNK_BYTES)]
+        self._pieces = [piece.numpy() for shard in shards for piece in shard.view(torch.uint8).chunk(NUM_STREAMS)]
         self._state = {"shards": shards}
 
     def metadata(self) -> str:
@@ -95,14 +98,52 @@ class BareSockets:
         return self._state
 
 
+def connect_gloo(address: str) -> Any:
+    sender = f"{SUBNET}.1"
+    store = torch.distributed.TCPStore(sender, 29500, 2, address == sender, TIMEOUT)
+    return torch.distributed.ProcessGroupGloo(store, int(address != sender), 2, TIMEOUT)
+
+
+class KitTransport:
+    """The messages and checksums of the kit's heal, over a gloo group that is connected before the timing starts."""
+
+    def __init__(self, address: str, shards: list[torch.Tensor], *, is_in_place: bool) -> None:
+        group = connect_gloo(address)
+        self._shards = shards
+        self._is_in_place = is_in_place
+        self._copy = StateCopy(
+            group=group,
+            member_index=group.rank(),
+            num_members=2,
+            sources={1: 0},
+            device=torch.device("cpu"),
+            over_tcp=True,
+            timeout=TIMEOUT,
+        )
+
+    def metadata(self) -> str:
+        return ""
+
+    def send_checkpoint(self, *_: object) -> None:
+        threading.Thread(target=self._transfer, args=[self._shards], daemon=True).start()
+
+    def recv_checkpoint(self, *_: object) -> dict[str, list[torch.Tensor]]:
+        received = self._shards if self._is_in_place else allocate_like(self._shards)
+        self._transfer(received)
+        return {"shards": received}
+
+    def _transfer(self, tensors: list[torch.Tensor]) -> None:
+        chunks = self._copy.split(tensors)
+        for start in range(0, len(chunks), MESSAGES_PER_ROUND):
+            checksum = self._copy.transfer(chunks[start : start + MESSAGES_PER_ROUND])
+            self._copy.group.allreduce([checksum]).wait()
+
+
 class GlooTransport:
     """torchft's PGTransport over a gloo group, which is connected before the timing starts."""
 
     def __init__(self, address: str, shards: list[torch.Tensor]) -> None:
-        sender = f"{SUBNET}.1"
-        store = torch.distributed.TCPStore(sender, 29500, 2, address == sender, TIMEOUT)
-        group = torch.distributed.ProcessGroupGloo(store, int(address != sender), 2, TIMEOUT)
-        self._transport = PGTransport(group, TIMEOUT, torch.device("cpu"), lambda: {"shards": shards})
+        self._transport = PGTransport(connect_gloo(address), TIMEOUT, torch.device("cpu"), lambda: {"shards": shards})
         self.metadata = self._transport.metadata
         self.recv_checkpoint = self._transport.recv_checkpoint
 
@@ -116,8 +157,8 @@ def http_transport(chunks: int, *_: object) -> Any:
 
 #: Each transport is created from a host address and that host's tensors.
 TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
-    IN_PLACE: lambda address, shards: HealTransport(address, RankSettings(), disposable_state=lambda: shards),
-    "The kit, keeping the old state": lambda address, shards: HealTransport(address, RankSettings()),
+    IN_PLACE: partial(KitTransport, is_in_place=True),
+    "The kit, keeping the old state": partial(KitTransport, is_in_place=False),
     **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 8)},
     "PGTransport, in place": GlooTransport,
     "bare sockets": BareSockets,

@@ -20,13 +20,11 @@ EXCHANGE_SECONDS = 0.15
 HEAL_SECONDS = 14.0
 #: The time for which a save stops training.
 SAVE_SECONDS = 5.0
-#: The state that each GPU of the 8B job holds, from which the kit estimates the cost of a heal.
-REAL_STATE_BYTES_PER_RANK = 12e9
 
 DIM, LAYERS, VOCABULARY, SEQUENCE_LENGTH = 64, 4, 2048, 32
 #: A layer has about 13 DIM² float32 weights.
 LAYER_WEIGHTS = 13 * DIM**2
 GRADIENT_BYTES = 4 * (LAYERS * LAYER_WEIGHTS + 2 * VOCABULARY * DIM)
 LINK_BYTES_PER_SECOND = 2 * (GROUPS - 1) / GROUPS * GRADIENT_BYTES / EXCHANGE_SECONDS
-#: One link carries both gradients and heals, so a buffer without gradients enlarges each rank's state.
+#: The link stands for InfiniBand. If a system heals over IP instead, a buffer without gradients enlarges its state.
 BALLAST_BYTES = int((HEAL_SECONDS * LINK_BYTES_PER_SECOND - 3 * GRADIENT_BYTES) / RANKS_PER_GROUP)

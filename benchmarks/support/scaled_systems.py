@@ -57,7 +57,7 @@ export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCHFT_QUORUM_RETRIES=20 REPLICA
 {TORCHRUN} --rdzv_endpoint=localhost:0 {TITAN_PROGRAM} --job.dump_folder=$HOME/dump/$1 \\
     --job.custom_config_module=torchtitan.components.ft.config --checkpoint.no-enable-ft-dataloader-checkpoints \\
     --fault_tolerance.enable --fault_tolerance.replica_id=$1 --fault_tolerance.group_size={GROUPS} \\
-    --fault_tolerance.process_group=gloo --fault_tolerance.process_group_timeout_ms={1000 * ALL_REDUCE_TIMEOUT_SECONDS}
+    --fault_tolerance.process_group=gloo --fault_tolerance.process_group_timeout_ms=$ALL_REDUCE_TIMEOUT_MS
 """
 TORCHFT_LIGHTHOUSE = (
     "torchft_lighthouse --bind=0.0.0.0:29510 --min_replicas=1 --quorum_tick_ms=100 "
@@ -83,17 +83,21 @@ def submit_kit(cluster: Cluster, batch_schedule: str, nodes_per_group: int = 1) 
     """Start the lighthouse and submit the job script, as the README does."""
     cluster.run(
         f"export TFT_CONFIG=configs/debug-cpu.toml TFT_EXTRA_ARGS='{KIT_FLAGS}' TFT_BATCH_SCHEDULE={batch_schedule}\n"
-        f"export TFT_RANKS_PER_NODE={RANKS_PER_GROUP // nodes_per_group}\n"
+        f"export HEALS_OVER_FABRIC=1 TFT_RANKS_PER_NODE={RANKS_PER_GROUP // nodes_per_group}\n"
         "launcher lighthouse up --detach\n"
         f"sbatch --nodes={nodes_per_group} --array=0-{GROUPS - 1} llama3.1-8b-pretraining-torchft.sh"
     )
 
 
-def submit_stock_torchft(cluster: Cluster) -> None:
+def submit_stock_torchft(cluster: Cluster, *, uses_pg_transport: bool = False) -> None:
     """Start torchft's own lighthouse, and the loop that submits the groups."""
     cluster.put("titan.sh", TORCHFT_JOB)
     cluster.run(f"{TORCHFT_LIGHTHOUSE} >~/lighthouse.log 2>&1 &")
-    cluster.run(f"bash -c {shlex.quote(RESUBMIT_LOOP)} >~/loop.log 2>&1 &")
+    if uses_pg_transport:
+        variables = f"ALL_REDUCE_TIMEOUT_MS={1000 * COLLECTIVE_TIMEOUT_SECONDS} HEALS_OVER_FABRIC=1"
+    else:
+        variables = f"ALL_REDUCE_TIMEOUT_MS={1000 * ALL_REDUCE_TIMEOUT_SECONDS}"
+    cluster.run(f"{variables} bash -c {shlex.quote(RESUBMIT_LOOP)} >~/loop.log 2>&1 &")
 
 
 def submit_hsdp(cluster: Cluster) -> None:
@@ -121,6 +125,9 @@ class System:
 ELASTIC = System("The kit, elastic batch", partial(submit_kit, batch_schedule="elastic"))
 FIXED = System("The kit, fixed batch", partial(submit_kit, batch_schedule="fixed"))
 STOCK_TORCHFT = System("Stock torchft", submit_stock_torchft, counts_first_steps=False)
+PG_TRANSPORT = System(
+    "torchft with `PGTransport`", partial(submit_stock_torchft, uses_pg_transport=True), counts_first_steps=False
+)
 HSDP = System("HSDP with requeue", submit_hsdp, rolls_back=True)
 COMPARED_SYSTEMS = ELASTIC, FIXED, STOCK_TORCHFT, HSDP
 TWO_NODE_GROUPS = System(

@@ -103,7 +103,8 @@ def is_training(output: torch.Tensor) -> bool:
 
 @after(Transformer, "__init__")
 def add_ballast(model: Transformer, *_: object) -> None:
-    model.register_buffer("ballast", torch.empty(scale.BALLAST_BYTES // 4))
+    heals_over_fabric = "HEALS_OVER_FABRIC" in os.environ
+    model.register_buffer("ballast", torch.empty(1 if heals_over_fabric else scale.BALLAST_BYTES // 4))
 
 
 @after(Transformer, "init_weights")
@@ -146,17 +147,15 @@ def slow_down_torchtitan_checkpoints() -> None:
 
 
 def scale_down_kit() -> None:
-    """Save on request with the same delay, and scale the kit's two constants that refer to the size of the model."""
+    """Save on request with the same delay, and scale the kit's buckets to the size of the model."""
     from launcher.train.checkpoint import AsyncCheckpointer
     from launcher.train.gradients import gradient_sum
-    from launcher.train.membership import lateness
     from launcher.train.step.save_schedule import CheckpointSchedule
 
     schedule: Any = CheckpointSchedule
     schedule.is_due = logger.is_save_requested
     add_pre_hook(AsyncCheckpointer, "save", lambda: time.sleep(scale.SAVE_SECONDS))
     gradient_sum.BUCKET_NUMEL = scale.LAYER_WEIGHTS // scale.RANKS_PER_GROUP  # One bucket per layer, like FSDP.
-    lateness.HEAL_BYTES_PER_SECOND *= scale.BALLAST_BYTES / scale.REAL_STATE_BYTES_PER_RANK
 
 
 add_pre_hook(torch.optim.AdamW, "zero_grad", lambda: logger.samples.clear())

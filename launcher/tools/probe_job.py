@@ -284,12 +284,9 @@ def check_heal_time(settings: Settings, facts: Mapping[str, Any], error: str) ->
     seconds = on_disk.STATE_BYTES_PER_PARAMETER * facts["parameters"] / ranks / speed
     message = (
         f"a group heals in about {format_duration(max(1.0, seconds))}, and all groups wait for it; each rank receives "
-        f"{speed / 1e9:.3g} GB/s over TCP from {facts['heal_address']}"
+        f"{speed / 1e9:.3g} GB/s over {facts['heal_transport']}"
     )
-    if settings.interface or settings.interfaces:
-        advice = "choose a faster network, or unset `interface` and `interfaces` so that heals use the fastest one"
-    else:
-        advice = "heals cannot use RDMA: ask the administrators for IP addresses on the fast network, such as IPoIB"
+    advice = "heals use the network of the gradients: use InfiniBand or RoCE, or set `interface` to a faster network"
     return CheckResult(WARNING if seconds > MAX_HEAL_SECONDS else OK, "heal", message, advice)
 
 

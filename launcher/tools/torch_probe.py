@@ -11,7 +11,6 @@ heal between two nodes, which requires the launcher.
 
 import json
 import os
-import secrets
 import sys
 import time
 from datetime import timedelta
@@ -81,50 +80,44 @@ def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, no
     if dist.get_rank() == 0:
         emit(ranks=world_size, bytes_per_second=speeds)
     if with_heal:
-        measure_heal(ranks, "cuda" if "nccl" in backends else "cpu", interfaces)
+        measure_heal(peers, over_tcp="nccl" not in backends)
     dist.barrier()  # No rank may exit before the others have finished.
     dist.destroy_process_group()
 
 
-def measure_heal(ranks: int, device: str, interfaces: str) -> None:
-    """Heal all ranks of the second node from the first node at once, and print the slowest rank's speed and address.
+def measure_heal(peers: Any, *, over_tcp: bool) -> None:
+    """Copy a state from the first node to the second as a heal does, and print the slowest rank's speed.
 
-    All ranks of both nodes must call this. It uses the trainer's transport, and therefore its choice of network.
+    All ranks must call this. ``peers`` is the process group of the ranks with this rank's local rank.
     """
     import torch
     import torch.distributed as dist
 
-    from launcher.common.network import advertised_host
-    from launcher.common.protocol.rank_settings import RankSettings
-    from launcher.train.membership.heal_transport import HealTransport
-    from launcher.train.rank import select_network_interface
+    from launcher.train.exchange.state_copy import StateCopy
 
-    select_network_interface(interfaces)
-    settings = RankSettings.from_env()  # Includes the address that was just selected.
-    host = settings.node_address or advertised_host(settings.interface)
-    transport = HealTransport(settings.rank_address or host, settings)
-    rank, group = dist.get_rank(), dist.new_group(backend="gloo")
-
-    def gather(value: Any) -> list[Any]:
-        """Return the values of all ranks."""
-        values = [None] * dist.get_world_size()
-        dist.all_gather_object(values, value, group)
-        return values
-
-    transport.secret = gather(secrets.token_bytes())[0]
-    for step, size in enumerate(HEAL_BYTES):
-        if rank < ranks:
-            state = torch.ones(size, dtype=torch.uint8, device=device)
-            transport.send_checkpoint([], step, state, PROCESS_GROUP_TIMEOUT)
-        senders = gather(transport.metadata())
-        if rank >= ranks:
-            transport.recv_checkpoint(0, senders[rank % ranks], step, PROCESS_GROUP_TIMEOUT)
-        seconds, address = max(gather((transport.latest_download.seconds, transport.latest_download.address)))
+    copy = StateCopy(
+        group=peers,
+        member_index=peers.rank(),
+        num_members=peers.size(),
+        sources={1: 0},
+        device=torch.device("cpu" if over_tcp else "cuda"),
+        over_tcp=over_tcp,
+        timeout=PROCESS_GROUP_TIMEOUT,
+    )
+    copy.transfer(copy.split([torch.zeros(1)]))  # NCCL connects in its first all-to-all.
+    for size in HEAL_BYTES:
+        chunks = copy.split([torch.ones(size, dtype=torch.uint8, device=copy.device)])
+        started = time.perf_counter()
+        checksum = copy.transfer(chunks).to(copy.device)
+        seconds = torch.tensor(time.perf_counter() - started, device=copy.device)
+        dist.all_reduce(seconds, dist.ReduceOp.MAX)
+        dist.all_reduce(checksum)
+        if checksum != 0:
+            raise RuntimeError("the state was corrupted in transit")
         if seconds >= MIN_HEAL_SECONDS:
             break
-    if rank == 0:
-        emit(heal_bytes_per_second=size / seconds, heal_address=address)
-    transport.shutdown()
+    if dist.get_rank() == 0:
+        emit(heal_bytes_per_second=size / float(seconds), heal_transport="TCP" if over_tcp else "NCCL")
 
 
 def time_allreduce(tensor: Any, peers: Any) -> float:

@@ -6,13 +6,14 @@ import ctypes
 import subprocess
 import sys
 import threading
-from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
 
-from launcher.common.protocol.rank_settings import RankSettings
+from tests.support.healing_groups import heal_all, make_groups
+
+__all__ = ["make_groups"]
 
 GPU = torch.device("cuda", 0)
 
@@ -98,38 +99,15 @@ def test_reading_simulated_gpu_memory_from_host_segfaults() -> None:
     assert ctypes.string_at(torch.ones(3).data_ptr(), 4)
 
 
-def test_healed_state_is_intact_when_received_on_side_stream() -> None:
-    """torchft receives the state on a separate stream, on which the reused memory may still have pending writes."""
-    from launcher.train.membership.heal_transport import HealTransport
+@pytest.mark.parametrize("step", [0, 1], ids=["in place", "into a second copy"])
+def test_heal_over_tcp_waits_for_kernels_that_other_streams_have_queued(make_groups: Any, step: int) -> None:
+    groups = source, joiner = make_groups(3, step, device=GPU)
+    source.state = [torch.empty(3000, device=GPU), torch.tensor(3.0)]
+    joiner.state = [torch.empty(3000, device=GPU), torch.tensor(0.0)]
 
-    timeout = timedelta(seconds=10)
-    sender, receiver = (HealTransport("127.0.0.1", RankSettings()) for _ in range(2))
-    state = [torch.arange(300_000.0, device=GPU), torch.full((7, 5), 2.0, device=GPU)]
-    sender.send_checkpoint([1], 3, {"shards": state}, timeout)
+    def queue_kernel(group: Any) -> None:
+        with torch.Stream(GPU):
+            group.state[0].fill_(group.step)
 
-    stream = torch.Stream(GPU)
-    with stream:
-        freed: Any = [torch.empty_like(tensor).fill_(5.0) for tensor in state]
-        del freed
-        received = receiver.recv_checkpoint(0, sender.metadata(), 3, timeout)["shards"]
-        arrived = stream.record_event()
-
-    torch.accelerator.current_stream().wait_event(arrived)
-    assert [bool(actual.equal(expected)) for actual, expected in zip(received, state, strict=True)] == [True, True]
-
-
-def test_in_place_heal_waits_for_queued_kernels_that_write_its_destination() -> None:
-    from launcher.train.membership.heal_transport import HealTransport
-
-    timeout = timedelta(seconds=10)
-    state, destination = torch.arange(300_000.0, device=GPU), torch.empty(300_000, device=GPU)
-    sender, receiver = (
-        HealTransport("127.0.0.1", RankSettings()),
-        HealTransport("127.0.0.1", RankSettings(), disposable_state=lambda: [destination]),
-    )
-    sender.send_checkpoint([1], 3, [state], timeout)
-
-    destination.fill_(5.0)  # Still queued on the default stream when the transfer starts.
-    with torch.Stream(GPU):
-        receiver.recv_checkpoint(0, sender.metadata(), 3, timeout)
-    assert destination.equal(state)
+    assert heal_all(groups, before=queue_kernel) == [None, None]
+    assert [tensor.cpu().unique().tolist() for tensor in joiner.state] == [[3.0], [3.0]]

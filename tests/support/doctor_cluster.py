@@ -27,7 +27,7 @@ MEASURED: dict[str, Any] = {
     "ranks": 16,
     "bytes_per_second": {"nccl": 3.2e10, "gloo": 9e8},
     "heal_bytes_per_second": 2e9,
-    "heal_address": "10.1.0.5",
+    "heal_transport": "NCCL",
 }
 TRAINING = PreflightResult(
     steps=20_000,

@@ -6,32 +6,40 @@ While the file that FAILING_HEALS names exists, that transfer is also cut before
 from __future__ import annotations
 
 import os
-import socket
 import time
+from typing import Any
 
-from launcher.train.membership import heal_backoff, heal_transport, heal_wait
+from launcher.train.exchange import state_copy
+from launcher.train.membership import heal, heal_backoff, heal_wait
 
 TIMEOUT_SECONDS = 6.0
 SLOW_HEAL_SECONDS, FAILING_HEAL_SECONDS = 2.5 * TIMEOUT_SECONDS, 1.5
 
 
-def send_slowly(connection: socket.socket, data: memoryview) -> None:
-    """Send a stream's first chunk piece by piece, and the others at once."""
-    if os.environ["RANK"] == "1" and connection not in _delayed:
-        _delayed.append(connection)
-        fails = os.path.exists(os.environ["FAILING_HEALS"])
-        pieces = min(len(data), 50)
-        for _ in range(pieces):
-            time.sleep((FAILING_HEAL_SECONDS if fails else SLOW_HEAL_SECONDS) / pieces)
-            data = data[connection.send(data[:1]) :]
-        if fails:
-            raise ConnectionError
-    connection.sendall(data)
+split = state_copy.StateCopy.split
+transfer = state_copy.StateCopy.transfer
+_all_chunks: list[Any] = []
 
 
-_delayed: list[socket.socket] = []
+def split_and_remember(copy: Any, tensors: Any) -> Any:
+    _all_chunks[:] = split(copy, tensors)
+    return _all_chunks
+
+
+def transfer_slowly(copy: Any, chunks: Any) -> Any:
+    if os.environ["RANK"] == "1" and not copy.is_receiver:
+        if os.path.exists(os.environ["FAILING_HEALS"]):
+            time.sleep(FAILING_HEAL_SECONDS)
+            copy.group.interrupt()
+        else:
+            time.sleep(SLOW_HEAL_SECONDS * len(chunks) / len(_all_chunks))
+    return transfer(copy, chunks)
+
+
 if "FAILING_HEALS" in os.environ:
-    heal_transport.send_patiently = send_slowly
-    heal_transport.BASE_TIMEOUT_SECONDS = TIMEOUT_SECONDS
+    state_copy.StateCopy.split = split_and_remember
+    state_copy.StateCopy.transfer = transfer_slowly
+    state_copy.TCP_MESSAGE_BYTES = 4096
+    heal.BASE_TIMEOUT_SECONDS = TIMEOUT_SECONDS
     heal_wait.PROGRESS_INTERVAL_SECONDS = 1.0
     heal_backoff.FREE_STALL_SECONDS = 1.0

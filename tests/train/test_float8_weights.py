@@ -4,11 +4,9 @@ use the wrapped weight.
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -49,9 +47,9 @@ def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
 
     from launcher.train import titan
     from launcher.train.checkpoint import AsyncCheckpointer
+    from launcher.train.exchange.state_copy import split_bytes
     from launcher.train.gradients.shards import local_shard
     from launcher.train.gradients.weight_hash import weight_hash
-    from launcher.train.membership.heal_state import HealState
 
     def model(seed: int) -> Any:
         flags = [f"--job.config_file={CONFIG}", f"--debug.seed={seed}", *SMALL, *FLOAT8]
@@ -76,10 +74,8 @@ def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
     second.load(folder / "step-1")
     results["loaded"] = state(second)
 
-    origin: Any = SimpleNamespace(replica=0, lineage=())
-    sender = HealState(first, origin, origin, 0, int, pytest.fail, dict, lambda _: None)
-    with torch.no_grad():
-        dataclasses.replace(sender, model=third)._copy_state(sender.state_dict())
+    (sent,), (received,) = (split_bytes(map(local_shard, each.state()), 1 << 30) for each in (first, third))
+    torch._foreach_copy_(received, sent)
     third.on_weights_changed()
     results["healed"] = state(third)
 

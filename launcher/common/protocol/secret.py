@@ -26,9 +26,6 @@ from launcher.common.files import create_once, owner_hint
 #: The first bytes that an authenticating client sends. They include a protocol version, and differ from the start of an
 #: HTTP request, which is what torchft sends.
 HANDSHAKE_PREFIX = b"tft-1 "
-#: Replaces `HANDSHAKE_PREFIX`, which has the same length, if the client connects to an IP address instead of the
-#: server's advertised host. The proofs then cover the IP address at which the server accepted the connection.
-DIRECT_PREFIX = b"tft-d "
 #: Size of a nonce and of a proof, and size of the client's first message.
 NONCE_BYTES = 32
 HELLO_BYTES = len(HANDSHAKE_PREFIX) + NONCE_BYTES
@@ -54,14 +51,13 @@ def read(path: Path) -> bytes:
         raise QueryError(f"{path} cannot be read: {error.strerror}{owner_hint(error)}") from error
 
 
-def connect(place: tuple[str, int], seconds: float, secret: bytes, *, is_direct: bool = False) -> socket.socket:
+def connect(place: tuple[str, int], seconds: float, secret: bytes) -> socket.socket:
     """Connect to a server and, unless ``secret`` is empty, authenticate both sides. Raises OSError on failure.
 
     Args:
         place: The server's host and port, exactly as the server uses them in its proof.
         seconds: Timeout for connecting and for each later socket operation.
         secret: The shared secret, or empty to skip the handshake.
-        is_direct: Whether the host is an IP address other than the server's advertised host. See `DIRECT_PREFIX`.
 
     Raises:
         OSError: The server is unreachable or failed to authenticate.
@@ -72,7 +68,7 @@ def connect(place: tuple[str, int], seconds: float, secret: bytes, *, is_direct:
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Avoids a 40 ms delay after the proof.
         nonce = secrets.token_bytes(NONCE_BYTES)
-        connection.sendall((DIRECT_PREFIX if is_direct else HANDSHAKE_PREFIX) + nonce)
+        connection.sendall(HANDSHAKE_PREFIX + nonce)
         with connection.makefile("rb") as stream:
             reply = stream.read(2 * NONCE_BYTES)
         nonces = nonce + reply[:NONCE_BYTES]

@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from torch.distributed import Store, Work
     from torchft import Manager
     from torchft._torchft import ManagerClient, QuorumResult
-    from torchft.checkpointing._rwlock import RWLock
-    from torchft.checkpointing.transport import CheckpointTransport
     from torchft.local_sgd import DiLoCo, LocalSGD
     from torchft.local_sgd import _StreamingDiLoCoFragment as Fragment
     from torchft.process_group import ProcessGroup, ProcessGroupWrapper
@@ -85,18 +83,10 @@ class ManagerInternals:
         return self._of._store
 
     @property
-    def is_healing(self) -> bool:
-        return bool(self._of._healing)
-
-    @property
     def pending_quorum(self) -> Future[None]:
-        """Completes when the latest quorum request and any heal have ended."""
+        """Completes when the latest quorum request and the rendezvous have ended."""
         future: Future[None] = self._of._quorum_future
         return future
-
-    @property
-    def heal_transport(self) -> CheckpointTransport:
-        return self._of._checkpoint_transport
 
     @property
     def process_group(self) -> ProcessGroup:
@@ -193,12 +183,6 @@ def timer_loop() -> asyncio.AbstractEventLoop:
 
     loop: asyncio.AbstractEventLoop = _TIMEOUT_MANAGER._maybe_start_event_loop()
     return loop
-
-
-def create_read_write_lock(timeout_seconds: float) -> RWLock:
-    from torchft.checkpointing._rwlock import RWLock
-
-    return RWLock(timeout_seconds)
 
 
 # -- LocalSGD and DiLoCo -------------------------------------------------------------------------

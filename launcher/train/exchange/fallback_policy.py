@@ -32,6 +32,7 @@ class FallbackPolicy:
         """Number of consecutive failures of the current transport that count toward a fallback."""
         self._has_failed = False
         """True if NCCL has failed since the latest negotiation, even if that failure does not count."""
+        self._has_failed_heal = False
 
     def choose(self, fastest: int) -> Transport:
         """Return the transport that this rank's history allows now."""
@@ -49,6 +50,10 @@ class FallbackPolicy:
         """Count a failed exchange or connection toward a fallback."""
         self._failures += 1
         self._has_failed = transport != Transport.TCP
+
+    def record_failed_heal(self) -> None:
+        """Fall back from NCCL to TCP unless a member is lost. A group has few tries, and overlap is not the cause."""
+        self._has_failed = self._has_failed_heal = True
 
     def record_failed_retry(self) -> None:
         """Suspend NCCL again, because it could not connect after a backoff."""
@@ -83,10 +88,14 @@ class FallbackPolicy:
         """
         previous_ids, self._member_ids = self._member_ids, member_ids
         if not previous_ids <= member_ids:  # The loss of a member explains the failures.
-            self._failures, self._has_failed = 0, False
+            self._failures = 0
+            self._has_failed = self._has_failed_heal = False
         now = self._clock()
-        falls_back = current < self._safest and has_reached_threshold(current, self._failures)
-        proposal = self.history.after_failure(current, now) if falls_back else self.history
+        proposal = self.history
+        if self._has_failed_heal and self._safest is Transport.TCP:
+            proposal = proposal.after_failure(Transport.NCCL, now)
+        elif current < self._safest and has_reached_threshold(current, self._failures):
+            proposal = proposal.after_failure(current, now)
         self.has_proposed_fallback = proposal.choose(fastest, self._safest, now) > current
         lost_devices = self._active_devices - infiniband.active_devices() if self._has_failed else set()
 
@@ -97,7 +106,7 @@ class FallbackPolicy:
 
         # From here on, only the merged numbers may affect the choice. The origin of the times cancels out.
         self.history = Fallbacks.from_numbers(merged[groups:], now)
-        self._has_failed = False
+        self._has_failed = self._has_failed_heal = False
         chosen = self.history.choose(fastest, self._safest, now)
         if chosen != current:
             self._failures = 0

@@ -28,7 +28,7 @@ from launcher.config.config_type import JobConfig
 from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import weight_hash
 from launcher.train.loop import Trainer
-from launcher.train.membership.heal_transport import transfer_timeout
+from launcher.train.membership.heal import transfer_timeout
 from launcher.train.membership.membership import Membership
 from launcher.train.quorum.collectives import StepFailedError, abort_step
 from launcher.train.quorum.manager import SingleGroupManager
@@ -189,14 +189,13 @@ class SemiSyncMembership(Membership):
             group.collective_timeout = max(self._timeout, transfer_timeout(map(local_shard, self._model.parameters())))
             self._network.route_allreduces(over_nccl=True)
 
-    def _local_progress(self) -> dict[str, int]:
-        """Return the local step and the step of the latest sync."""
-        return {"own_step": self.local_manager.current_step(), "synced_step": self.synced_step}
+    def _step_counters(self) -> list[int]:
+        return [*super()._step_counters(), self.local_manager.current_step(), self.synced_step]
 
-    def _adopt_progress(self, state: dict[str, Any]) -> None:
-        """Adopt the sender's local step and latest synced step."""
-        self.local_manager.load_state_dict({"step": state["own_step"]})
-        self.synced_step = state["synced_step"]
+    def _set_step_counters(self, steps: list[int]) -> None:
+        super()._set_step_counters(steps)
+        _, own_step, self.synced_step = steps
+        self.local_manager.load_state_dict({"step": own_step})
 
     def on_step_committed(self, requests: StepRequests) -> None:
         """Mark this group as having trained, and periodically record its progress on rank 0.

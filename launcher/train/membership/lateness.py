@@ -36,8 +36,6 @@ from launcher.train.runtime.recorder import Recorder
 
 #: How long a delay or a slow quorum change extends the timeout. This keeps a group from dropping out repeatedly.
 DELAY_MEMORY_SECONDS = 3600.0
-#: Assumed rate at which a rank heals. Dropping out is not worthwhile before the others have waited as long as a heal.
-HEAL_BYTES_PER_SECOND = 1e9
 #: The other groups count as waiting for this long after each ping.
 PING_VALIDITY_SECONDS = 0.5
 #: The ranks of a group use their store only in steps that take at least this long.
@@ -201,7 +199,7 @@ class LatenessWatch:
         delays = (seconds for ended_at, seconds in self._delays.copy() if now - ended_at < DELAY_MEMORY_SECONDS)
         # Groups leave a stall of all groups at different times.
         common_stall = now - step.started_at - self._network.deadline.shortest_step - step.kept_waiting
-        heal_seconds = self._state_bytes / HEAL_BYTES_PER_SECOND
+        heal_seconds = self._network.estimate_copy_seconds(self._state_bytes)
         timeout = deadline.stuck_drop_out(max(2 * next(delays, 0.0), common_stall, heal_seconds))
         return step.kept_waiting > timeout and now - self._gradient_at > max(timeout, deadline.step_seconds)
 

@@ -2,7 +2,7 @@
 
 The methods of `Membership` appear in the order in which they run::
 
-    join ─► try_start_step: quorum ─► heal or load a checkpoint ─► confirm ─► train ─► decide_departure ─► leave
+    join ─► try_start_step: quorum ─► confirm ─► heal or load a checkpoint ─► train ─► decide_departure ─► leave
                   ▲                                                             │
                   └────── after a failure, or if a group joins or leaves ◄──────┘
 
@@ -13,16 +13,20 @@ other groups. Each of them then requests a new quorum from the lighthouse, which
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, NoReturn
+from pathlib import Path
+from typing import NoReturn
 
 import torch
 
 from launcher.checkpoints.lineage import with_commit
-from launcher.common.events.event_types import BusyEvent, GatheredEvent
+from launcher.common.events.event_types import BusyEvent, GatheredEvent, HealEvent
+from launcher.common.network import has_ipv6
+from launcher.common.protocol import secret
 from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.common.protocol.presence import PresenceConnection
 from launcher.common.protocol.rank_settings import RankSettings
@@ -32,8 +36,7 @@ from launcher.train.exchange.group_network import GroupNetwork
 from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import group_digest
 from launcher.train.membership.departure import Departure, DepartureFacts, choose_departure
-from launcher.train.membership.heal_state import HealState
-from launcher.train.membership.heal_transport import HealTransport, transfer_timeout
+from launcher.train.membership.heal import Healer, StateOrigin, transfer_timeout
 from launcher.train.membership.heal_wait import HealWaiter
 from launcher.train.membership.lateness import LatenessWatch
 from launcher.train.models.replica_model import ReplicaModel
@@ -62,7 +65,7 @@ from launcher.train.step.save_schedule import CheckpointSchedule
 
 #: Version of the protocol between replica groups. Increment it on every protocol change, so that a group with new code
 #: cannot join groups that run old code.
-PROTOCOL_VERSION = 17
+PROTOCOL_VERSION = 18
 #: Number of ranks per group that report to the lighthouse's supervisor. One of them may hang while it holds the GIL.
 NUM_REPORTING_RANKS = 2
 #: Interval between quorum requests while waiting for groups that have not started yet.
@@ -112,18 +115,9 @@ class Membership:
 
         self.manager: StepManager = SingleGroupManager()
         """The torchft manager, which counts steps and tracks the participating groups."""
-        self._heal_state = HealState(
-            model,
-            saves,
-            recorder,
-            self._settings_digest,
-            lambda: self.manager.current_step(),
-            self._exit_on_mismatch,
-            self._local_progress,
-            self._adopt_progress,
-        )
-        self._heal_transport: HealTransport | None = None
         self._heal_waiter = HealWaiter(recorder, stop_request, settings, lambda: self._heal_timeout)
+        run_secret = secret.read(Path(settings.secret_file)) if settings.secret_file else b""
+        self._healer = Healer(network, self._heal_waiter, run_secret)
         self._lighthouse: LighthouseWatcher | None = None
         """The lighthouse watcher on rank 0, or None on the other ranks."""
         self._lateness: LatenessWatch | None = None
@@ -157,7 +151,7 @@ class Membership:
     # -- Joining ---------------------------------------------------------------------------------
 
     def join(self, step: int) -> None:
-        """Set the completed steps to ``step`` and, with fault tolerance, start the manager and the heal server.
+        """Set the completed steps to ``step`` and, with fault tolerance, start the manager.
 
         From then on, other groups wait for this one. A group whose heals keep failing backs off first.
         """
@@ -169,29 +163,25 @@ class Membership:
         self._start_deadline = time.monotonic() + self._settings.start_wait
 
     def _create_manager(self) -> TrainerManager:
-        """Start the heal server and, on rank 0, the lighthouse watcher, and return a new torchft manager."""
+        """Start the lighthouse watcher on rank 0, and return a new torchft manager."""
         settings = self._settings
         host = settings.node_address or os.uname().nodename
-        address = settings.rank_address or host
-        self._heal_transport = HealTransport(
-            address, settings, self.record_busy, self._heal_state.report_corruption, self._disposable_state
-        )
+        if not has_ipv6():  # torchft's servers require it.
+            sys.exit(f"error: the kernel of {host} has no IPv6 support; boot it without ipv6.disable=1")
 
         manager = TrainerManager(
             pg=self._process_group,
-            load_state_dict=self._heal_state.load_state_dict,
-            state_dict=self._heal_state.state_dict,
+            load_state_dict=None,
+            state_dict=None,
             min_replica_size=1,
             use_async_quorum=False,
             init_sync=False,  # The shared seed already makes the initial weights equal.
             replica_id=f"replica_{self._recorder.replica}",
             hostname=host,
             timeout=2 * self._timeout,
-            checkpoint_transport=self._heal_transport,
             nccl=self._network.allreduce_group,
             must_leave=lambda: self._syncs_every_step and self._stop_request.is_set,
         )
-        manager.on_heal_poll = partial(self._heal_waiter.poll_heal, manager, self._process_group, self._heal_transport)
         if self._recorder.rank == 0:
             self._lighthouse = LighthouseWatcher(partial(read_lighthouse_status, os.environ["TORCHFT_LIGHTHOUSE"]))
             self._lighthouse.start()
@@ -244,11 +234,11 @@ class Membership:
             if self._lateness is not None:
                 self._lateness.on_quorum_request()
             try:
-                self.manager.start_quorum(weights_digest=self._weights_digest())  # A group may heal here.
+                self.manager.start_quorum(weights_digest=self._weights_digest())
             except NoQuorumError:
                 self._is_cut_off = True
                 return False
-            self._require_all_healed()
+            run_or_fail_step(self.manager, lambda: None)  # The rendezvous may have failed on some rank.
             if not (self._ensure_state(load) and self._confirm_quorum()):
                 time.sleep(POLL_INTERVAL_SECONDS)
                 return False
@@ -271,36 +261,21 @@ class Membership:
         with self._recorder.busy("network"):
             self._network.connect(self.manager)
 
-    def _require_all_healed(self) -> None:
-        """Raise an error unless the ranks of this group have healed equally often and no heal or quorum has failed.
-
-        All ranks must call this.
-
-        Raises:
-            RuntimeError: Only some ranks healed, so their states do not belong together.
-            StepFailedError: The manager has an error on some rank, for example because no rank could heal.
-            RankExit: An interrupted heal left partially overwritten tensors.
-        """
-        highest, negated_lowest = max_over_ranks(self._heal_state.heals, -self._heal_state.heals)
-        if highest != -negated_lowest:
-            raise RuntimeError("only some ranks of this replica group could heal")
-        run_or_fail_step(self.manager, lambda: None)
-        if self._heal_transport is not None and self._heal_transport.has_partial_state:
-            problem = "a heal was interrupted and no other replica group can repeat it, so this group must restart"
-            raise RankExit(f"error: {problem}", Cause.CRASH)
-
     def _ensure_state(self, load: Callable[[], int]) -> bool:
         """Load the checkpoint if that is still necessary, and return False if the group then needs another quorum.
 
-        ``load`` is called only if loading was deferred and the group did not heal, and only the first call can load.
+        ``load`` is called only if loading was deferred and the group cannot heal, and only the first call can load.
         Another quorum is needed if the loaded step is greater than 0. A restarted group that loads a checkpoint also
         limits its wait for the other groups to `RESTART_WAIT_SECONDS`.
         """
+        if self._must_heal:
+            return True
+        if self._healer.has_partial_state:
+            problem = "a heal was interrupted and no other replica group can repeat it, so this group must restart"
+            raise RankExit(f"error: {problem}", Cause.CRASH)
         if not self.needs_state:
             return True
         self.needs_state = False
-        if self.manager.current_step() > 0:
-            return True
 
         step = load()
         self.manager.load_state_dict({"step": step, "batches_committed": 0})
@@ -341,22 +316,34 @@ class Membership:
         """Record a ``busy`` event that suspends hang detection for this group for as long as a heal may take."""
         self._recorder.record(BusyEvent(what=what, seconds=self._heal_timeout.total_seconds()))
 
-    def _disposable_state(self) -> list[torch.Tensor]:
-        """Return the tensors that a heal may overwrite in place: all of them at step 0 before joining, otherwise none.
+    @property
+    def _must_heal(self) -> bool:
+        return self.manager.participating_rank() in self.manager.heal_sources
 
-        A restart recreates that state. A group in this condition never sends its state, because it is at step 0, and
-        never saves it, because it has not trained. `_require_all_healed` stops it from training on a partial state.
-        """
-        if self.has_trained or self.quorum_id >= 0 or self.manager.current_step() > 0:
-            return []
-        return [local_shard(tensor) for tensor in self._model.state()]
+    def _heal(self) -> None:
+        """Copy the state to the members that lack it, or raise `StepFailedError`. All groups must call this."""
+        header = StateOrigin(self._recorder.replica, self._step_counters(), self._saves.lineage).to_tensors()
+        state = [*header, *map(local_shard, self._model.state())]
+        if not self._must_heal:
+            self._healer.send(self.manager, state)
+            return
 
-    def _local_progress(self) -> dict[str, int]:
-        """Return the counters that a heal transfers in addition to the manager's step."""
-        return {}
+        # A restart recreates a new group's state. The group neither sends it, being at step 0, nor saves it.
+        is_new = not self.has_trained and self.quorum_id < 0 and self.manager.current_step() == 0
+        self._healer.receive(self.manager, state, is_disposable=is_new)
+        origin = StateOrigin.from_tensors(*header)
+        self._saves.lineage = origin.lineage
+        self._set_step_counters(origin.step_counters)
+        self._model.on_weights_changed()
+        self.needs_state = False
+        self._recorder.record(HealEvent(step=self.manager.current_step(), source=origin.replica))
 
-    def _adopt_progress(self, state: dict[str, Any]) -> None:
-        """Adopt the sender's `_local_progress` from a received state."""
+    def _step_counters(self) -> list[int]:
+        """Return the counters that a heal transfers."""
+        return [self.manager.current_step()]
+
+    def _set_step_counters(self, steps: list[int]) -> None:
+        self.manager.load_state_dict({"step": steps[0], "batches_committed": 0})
 
     def _exit_on_mismatch(self) -> NoReturn:
         """Exit with an error because another group has different data, settings or GPUs."""
@@ -374,7 +361,7 @@ class Membership:
 
         All ranks must call this. An unchanged quorum needs no handshake unless groups are still missing.
 
-        The handshake waits for groups that are healing. The result is False if the first step must wait for groups that
+        Members that lack the latest weights then heal. The result is False if the first step must wait for groups that
         have not started yet, if the groups have tried to load a newer checkpoint, or if a new group has different data
         or settings. In the last case, the new group exits and the others continue.
         """
@@ -385,26 +372,34 @@ class Membership:
                 self._retry_transport()
             return not self._catch_up_with_checkpoint()
 
-        if not some_are_missing:
+        if manager.heal_sources or not some_are_missing:
             self.record_busy()
         started = time.monotonic()
         has_waited_enough = manager.num_participants() >= self._min_groups and started > self._start_deadline
-        any_done_waiting, self.has_trained, is_same_run = self._exchange_handshake(has_waited_enough)
+        any_done_waiting, any_has_trained, is_same_run = self._exchange_handshake(has_waited_enough)
         if not is_same_run and self.quorum_id < 0:
             self._exit_on_mismatch()
 
-        waits_for_groups = some_are_missing and not (any_done_waiting or self.has_trained)
-        (any_waits,) = max_over_ranks(waits_for_groups or not is_same_run)
+        waits_for_groups = some_are_missing and not (any_done_waiting or any_has_trained)
+        any_waits, any_differs = max_over_ranks(waits_for_groups, not is_same_run)
+        if any_differs:
+            return False
+        if manager.heal_sources or not any_waits:
+            self._network.connect(manager)
+        if manager.heal_sources:  # Even while groups are missing, or each poll would need a new quorum ID.
+            self._heal()
+        self._heal_waiter.forget_failures()
+        self.has_trained = any_has_trained  # Only now may this group save its state.
         if any_waits:
             return False
+
         if self._recorder.rank == 0 and self._syncs_every_step:
             self._saved_step.refresh()
         if self._catch_up_with_checkpoint():
             return False
-        self._network.connect(manager)
         self._agree_on_deadline()
 
-        self._model.on_weights_changed()  # This group may have healed.
+        self._model.on_weights_changed()  # This group may have loaded a checkpoint.
         if self.quorum_id < 0:
             self.join_step = manager.current_step()
         self.quorum_id = manager.quorum_id
@@ -425,19 +420,18 @@ class Membership:
     def _exchange_handshake(self, is_done_waiting: bool) -> tuple[bool, bool, bool]:
         """Wait for all groups of the quorum, and return ``(any_done_waiting, any_has_trained, settings_match)``.
 
-        Each rank exchanges the handshake with the same rank of the other groups, which may still be healing.
+        Each rank exchanges the handshake with the same rank of the other groups.
 
         Returns:
             Whether any group is done waiting for missing groups, whether any group has trained since it started, and
             whether all groups have the same settings digest.
         """
         # The all-reduce takes the maximum, and the digests are equal if the maximum equals the minimum. Never change
-        # the layout of this message, because it is how groups with different code are detected. The third element
-        # marks the progress reports of `launcher.train.membership.heal_wait`.
+        # the layout of this message, because it is how groups with different code are detected.
         values = torch.tensor(
             [is_done_waiting, self.has_trained, 0, self._settings_digest, -self._settings_digest], dtype=torch.int64
         )
-        values = self._heal_waiter.exchange_handshake(self.manager, self._process_group, values)
+        run_or_fail_step(self.manager, lambda: self._process_group.allreduce_max(values, self._heal_timeout))
         any_done_waiting, any_has_trained, _, largest, smallest = values.tolist()
         return bool(any_done_waiting), bool(any_has_trained), largest == -smallest
 

@@ -15,15 +15,16 @@ import re
 import threading
 import time
 import urllib.parse
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError, wait
 from datetime import timedelta
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import torch
 from torch.distributed import AllreduceOptions, ReduceOp, Work
 from torchft import Manager
-from torchft.manager import MANAGER_ADDR_KEY, REPLICA_ID_KEY
+from torchft.manager import REPLICA_ID_KEY
 from torchft.process_group import ProcessGroup, ProcessGroupWrapper
 
 from launcher.common.events.event_types import ErrorEvent
@@ -102,20 +103,20 @@ class TrainerManager(FailFastManager):
         **kwargs: Any,
     ) -> None:
         """Create the manager and reroute its RPCs. ``must_leave`` returns True to give up waiting for a quorum."""
-        super().__init__(*args, **kwargs)
+        # `Membership` heals. Without a transport, torchft would start an HTTP server for the state.
+        unused = SimpleNamespace(metadata=str, disallow_checkpoint=lambda: None, shutdown=lambda wait: None)
+        super().__init__(*args, checkpoint_transport=unused, **kwargs)
         self._must_leave = must_leave
         self._nccl = nccl
         self._commit_vote = CommitVote()
-        self.on_heal_poll: Callable[[bool], object] = lambda is_done: None
-        """Called regularly on all ranks while any of them heals, with whether this rank's part has ended."""
         self._is_starting_quorum = False
         self._quorum_response: Future[Any] = Future()
-        """The lighthouse's response to the quorum request. It completes before any heal starts."""
+        """The lighthouse's response to the quorum request."""
         self.quorum_formed_at = 0.0
         """Monotonic time of that response."""
         self.full_replica_id: str = self.internals.store.get(REPLICA_ID_KEY).decode()
         """The ID under which the lighthouse knows this attempt of the group."""
-        self._stand_ins = StandInFilter(self.full_replica_id, self.internals.store.get(MANAGER_ADDR_KEY).decode())
+        self._stand_ins = StandInFilter(self.full_replica_id)
 
         # With these RPCs, quorum requests can be abandoned and commit votes can carry a payload.
         self._quorum_rpc = self.internals.reroute_rpcs(self._request_quorum, self._vote)
@@ -133,8 +134,12 @@ class TrainerManager(FailFastManager):
     def quorum_id(self) -> int:
         return self.internals.quorum_id
 
+    @property
+    def heal_sources(self) -> Mapping[int, int]:
+        return self._stand_ins.heal_sources
+
     def start_quorum(self, *args: Any, weights_digest: int = 0, **kwargs: Any) -> None:
-        """Block until every rank of this group has a new quorum, and heal if it is behind or its weights differ.
+        """Block until every rank of this group has a new quorum, whose `heal_sources` show who must heal.
 
         All ranks must call this, with the same ``weights_digest``.
 
@@ -179,7 +184,7 @@ class TrainerManager(FailFastManager):
         super().wait_quorum()
 
     def _wait_for_all_ranks(self) -> None:
-        """Block until the quorum request and any heal have completed on every rank. All ranks must call this.
+        """Block until the quorum request has completed on every rank. All ranks must call this.
 
         The group cancels the request and raises `NoQuorumError` if a rank must leave, `LAST_QUORUM_WAIT_SECONDS` have
         passed, and no rank has a response. A failed request raises its error on that rank.
@@ -196,11 +201,7 @@ class TrainerManager(FailFastManager):
 
             has_quorum = self._quorum_response.done() and not self._quorum_response.exception()
             gives_up = self._must_leave() and time.monotonic() - started > LAST_QUORUM_WAIT_SECONDS
-            any_waits, any_has_quorum, any_gives_up, any_heals = max_over_ranks(
-                not is_done, has_quorum, gives_up, self.internals.is_healing
-            )
-            if any_heals:
-                self.on_heal_poll(is_done)
+            any_waits, any_has_quorum, any_gives_up = max_over_ranks(not is_done, has_quorum, gives_up)
             if any_waits and any_gives_up and not any_has_quorum:
                 self._quorum_response.cancel()
                 raise NoQuorumError
@@ -245,14 +246,7 @@ class TrainerManager(FailFastManager):
             self.report_error(error)
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """Stop serving heals, then vote with all ranks on whether to commit the step and return the result.
-
-        This rank also votes no after an NCCL error, or if a thread is still reading its state to heal another group.
-        """
-        try:
-            self.internals.heal_transport.disallow_checkpoint()
-        except TimeoutError as error:  # A thread is still reading the state for a heal, so the state must not change.
-            self.report_error(error)
+        """Vote with all ranks on whether to commit the step. This rank also votes no after an NCCL error."""
         # NCCL all-reduces are only enqueued on the GPU and do not raise on failure, so check for errors here.
         if self.nccl is not None and self.num_participants() > 1 and (failure := self.nccl.errored()):
             self.report_error(failure)
@@ -261,15 +255,6 @@ class TrainerManager(FailFastManager):
     def commit_and_sum(self, words: Sequence[int]) -> tuple[bool, Sequence[int]]:
         """Call `should_commit`, and return its result and ``words`` summed over the ranks."""
         return self._commit_vote.carry(words, self.should_commit)
-
-    def register_state_dict_fn(self, key: str, load_state_dict: Any, state_dict: Any) -> None:
-        """Register state for healing, except for torchft's DiLoCo fragments.
-
-        `launcher.train.extras.semi_sync` sends that state instead, because the outer optimizer has sharded tensors,
-        which `launcher.train.membership.heal_transport` does not support.
-        """
-        if not key.startswith("StreamingDiLoCoFragment"):
-            super().register_state_dict_fn(key, load_state_dict, state_dict)
 
 
 class LighthouseWatcher:
@@ -332,6 +317,7 @@ class SingleGroupManager:
 
     quorum_id = -1
     quorum_formed_at = 0.0
+    heal_sources: Mapping[int, int] = MappingProxyType({})
 
     def __init__(self) -> None:
         """Start at step 0 without an error."""

@@ -1,7 +1,7 @@
 """Correct the lighthouse's quorum before torchft acts on it.
 
-The stand-ins of absent replica groups are removed (`launcher.lighthouse.roll_call`). And a group heals if its weights
-differ from those of the others, whereas torchft compares only step numbers.
+The stand-ins of absent replica groups are removed (`launcher.lighthouse.roll_call`). torchft's own heal, which compares
+only step numbers, is disabled: `choose_heal_sources` also selects the groups whose weights differ.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ class StandInFilter:
     a stand-in or back. In both cases, the groups report a failed commit, which makes the lighthouse issue a new ID.
     """
 
-    def __init__(self, replica_id: str, manager_address: str) -> None:
+    def __init__(self, replica_id: str) -> None:
         self.weights_digest = 0
         """A hash of the group's weights, which must be the same on all of its ranks."""
+        self.heal_sources: dict[int, int] = {}
+        """The result of `choose_heal_sources` for the latest quorum."""
         self._replica_id = replica_id
-        self._manager_address = manager_address
         self._quorum_id = -1
         self._member_ids: list[str] = []
         self._had_stand_ins = False
@@ -41,7 +42,7 @@ class StandInFilter:
         """
         # The handles are the only data of the other members that a response contains, and torchft ignores extra keys.
         handle = json.loads(arguments["reconfigure_handle"])
-        handle |= {"step": arguments["step"], "weights": self.weights_digest, "manager": self._manager_address}
+        handle |= {"step": arguments["step"], "weights": self.weights_digest}
         handle |= {"quorum": self._quorum_id, "expected": 0 if arguments["commit_failures"] else len(self._member_ids)}
         if self._had_stand_ins:
             arguments["commit_failures"] = 1
@@ -52,13 +53,12 @@ class StandInFilter:
             if quorum is None or (quorum is response and has_formed_too_early(quorum)):
                 time.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            had_stand_ins = quorum is not response
-            quorum = with_equal_weights(quorum, arguments["group_rank"])
-            is_unchanged = quorum.replica_ids == self._member_ids and quorum.max_world_size == len(self._member_ids)
+            self.heal_sources = choose_heal_sources(quorum, arguments["group_rank"])
+            is_unchanged = quorum.replica_ids == self._member_ids and not self.heal_sources
             if quorum.quorum_id != self._quorum_id or is_unchanged:
                 self._quorum_id, self._member_ids = quorum.quorum_id, quorum.replica_ids
-                self._had_stand_ins = had_stand_ins
-                return quorum
+                self._had_stand_ins = quorum is not response
+                return _replace_fields(quorum, heal=False, recover_dst_replica_ranks=[])  # `Membership` heals.
 
 
 def without_stand_ins(quorum: Any, own_id: str) -> Any:
@@ -76,15 +76,12 @@ def without_stand_ins(quorum: Any, own_id: str) -> Any:
     if own_id not in replica_ids or up_to_date < quorum.max_world_size:
         return None
 
-    source = quorum.recover_src_replica_rank
     return _replace_fields(
         quorum,
         replica_ids=replica_ids,
         reconfigure_handles=handles,
         replica_rank=replica_ids.index(own_id),
         replica_world_size=len(places),
-        recover_src_replica_rank=None if source is None else places.index(source),
-        recover_dst_replica_ranks=[places.index(one) for one in quorum.recover_dst_replica_ranks if one in places],
     )
 
 
@@ -101,8 +98,8 @@ def has_formed_too_early(quorum: Any) -> bool:
     return len(expected) < max(expected)
 
 
-def with_equal_weights(quorum: Any, group_rank: int) -> Any:
-    """Return a quorum in which all members heal unless they have the most common weights of the highest step.
+def choose_heal_sources(quorum: Any, group_rank: int) -> dict[int, int]:
+    """Map each member that lacks the most common weights of the highest step to a member that has them.
 
     In a *split commit*, one group commits a step that the others repeat. Their weights then differ unless the step is
     bit-reproducible. Both histories are valid. At step 0, the weights come from the seed or have yet to be loaded.
@@ -115,22 +112,13 @@ def with_equal_weights(quorum: Any, group_rank: int) -> Any:
         if "weights" in claim and claim["step"] == quorum.max_step
     }
     votes = Counter(latest.values())
-    if len(votes) < 2 or not quorum.max_step:
-        return quorum
+    if not (votes and quorum.max_step):
+        return {}
 
     ((winner, _),) = votes.most_common(1)
     sources = [place for place, weights in latest.items() if weights == winner]
     healing = sorted(set(range(len(claims))).difference(sources))
-    source_of = {place: sources[(number + group_rank) % len(sources)] for number, place in enumerate(healing)}
-    source = source_of.get(quorum.replica_rank)
-    return _replace_fields(
-        quorum,
-        heal=source is not None,
-        max_world_size=len(sources),
-        recover_src_replica_rank=source,
-        recover_src_manager_address="" if source is None else claims[source]["manager"],
-        recover_dst_replica_ranks=[place for place in healing if source_of[place] == quorum.replica_rank],
-    )
+    return {place: sources[(number + group_rank) % len(sources)] for number, place in enumerate(healing)}
 
 
 def _replace_fields(quorum: Any, **changes: object) -> Any:

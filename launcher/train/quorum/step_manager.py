@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 import torch
@@ -17,6 +17,8 @@ class StepManager(Protocol):
 
     @property
     def quorum_id(self) -> int: ...
+    @property
+    def heal_sources(self) -> Mapping[int, int]: ...
     def start_quorum(self, *, weights_digest: int = 0) -> None: ...
     def current_step(self) -> int: ...
     def num_participants(self) -> int: ...

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import types
-import weakref
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ import pytest
 
 from launcher.common.protocol.exit_causes import Cause
 from launcher.common.system import wait_until
+from tests.support.membership import heal_with, state_for_heal
 from tests.support.quorum import FakeManager, FakePeers, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
@@ -356,15 +356,13 @@ class TestTrainer:
 
         def send() -> None:
             if peers.current_step() == 2:
-                state = sender._membership._heal_state.state_dict()
-                sent.update({**state, "shards": [tensor.clone() for tensor in state["shards"]]})
+                sent[:] = state_for_heal(sender)
 
         def heal() -> None:
             if not receiver._manager.current_step():
-                healed.load_state_dict({"step": 2})
-                receiver._membership._heal_state.load_state_dict(sent)
+                heal_with(receiver, sent)
 
-        sent: dict[str, Any] = {}
+        sent: list[Any] = []
         peers.on_quorum = send
         sender.run()
         healed.on_quorum = heal
@@ -372,31 +370,6 @@ class TestTrainer:
         receiver.run()
         assert healed.calls == ["quorum", "commit", "quorum", "commit"]
         assert all(map(torch.equal, sender._model.state(), receiver._model.state()))
-
-    def test_received_heal_tensors_are_freed_before_cache_is_emptied(
-        self, group: Make, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """On a GPU, NCCL needs the memory, but torch keeps that of tensors freed after its cache was emptied."""
-        import torch
-
-        instance = group(*DILOCO, manager=Peers())
-        state = instance._membership._heal_state.state_dict()
-        received = [tensor.clone() for tensor in state["shards"]]
-        alive = [weakref.ref(tensor) for tensor in received]
-        assert alive
-        state["shards"] = received
-        del received
-
-        remaining: list[int] = []
-        monkeypatch.setattr(instance._model, "device", torch.device("cuda"))
-        monkeypatch.setattr(torch.accelerator, "synchronize", lambda: None)
-        monkeypatch.setattr(
-            torch.accelerator,
-            "empty_cache",
-            lambda: remaining.append(sum(reference() is not None for reference in alive)),
-        )
-        instance._membership._heal_state.load_state_dict(state)
-        assert remaining == [0]
 
     def test_local_sgd_group_with_older_checkpoint_heals_from_group_with_newer(
         self, group: Make, monkeypatch: pytest.MonkeyPatch
@@ -412,29 +385,8 @@ class TestTrainer:
         assert behind.current_step() == 1
         assert ahead.current_step() == 2
 
-        late._membership._heal_state.load_state_dict(instance._membership._heal_state.state_dict())
+        heal_with(late, state_for_heal(instance))
         assert late._manager.current_step() == 3, "the healed group should continue at the other group's step"
-
-
-@pytest.mark.usefixtures("one_rank")
-def test_heal_transport_cannot_read_dtensor_state_of_outer_optimizer() -> None:
-    """Once it can, `TrainerManager.register_state_dict_fn` can be removed."""
-    import torch
-    import torch.distributed as dist
-    from torch.distributed.fsdp import fully_shard
-
-    from launcher.train.membership.heal_transport import StateOffer
-
-    model = torch.nn.Linear(2, 2)
-    fully_shard(model, mesh=dist.init_device_mesh("cpu", (1,)))
-    outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9)
-    for weight in model.parameters():
-        weight.grad = torch.ones_like(weight)
-    outer.step()
-
-    offer = StateOffer(1, outer.state_dict())
-    with pytest.raises(RuntimeError, match="not supported for tensor subclasses"):
-        offer.read_chunk(offer.content[0], torch.empty(100, dtype=torch.uint8)).numpy()
 
 
 class TestJoinTimeout:

@@ -55,6 +55,7 @@ class Rank:
         self.deadline = DeadlineTracker(60.0, lambda: cluster.now)
         network: Any = SimpleNamespace(
             deadline=self.deadline,
+            estimate_copy_seconds=lambda _: cluster.heal_seconds,
             gloo_group=SimpleNamespace(peer_watch=self.peers),
             agreement=SimpleNamespace(uses_tcp=True),
             may_be_waiting=lambda: cluster.now >= self.ready_at and not self.peers.has_lost_member,
@@ -67,7 +68,7 @@ class Rank:
 
 class Cluster:
     def __init__(self, groups: int, ranks: int, step_seconds: float) -> None:
-        self.now = 0.0
+        self.now = self.heal_seconds = 0.0
         self.step_seconds = step_seconds
         self.all_reduce_times_out_at = math.inf
         self.groups = [[Rank(self, store) for _ in range(ranks)] for store in (HashStore() for _ in range(groups))]
@@ -163,6 +164,14 @@ def test_recurring_stall_of_group_causes_drop_out_only_the_first_time() -> None:
             cluster.step({})
         results.append(cluster.step({1: 9.0}))
     assert results == [{1}, set(), set()]
+
+
+def test_group_does_not_drop_out_for_a_stall_that_is_shorter_than_its_heal() -> None:
+    for heal_seconds, stall_seconds, late in ((0.5, 10.0, {1}), (14.0, 13.0, set()), (14.0, 16.0, {1})):
+        cluster = Cluster(2, 1, 1.0)
+        cluster.heal_seconds = heal_seconds
+        cluster.step({})
+        assert cluster.step({1: stall_seconds}) == late
 
 
 def test_late_group_still_drops_out_if_all_reduce_of_other_groups_times_out_first() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.membership import simulated_membership
+from tests.support.membership import heal_with, simulated_membership, state_for_heal
 from tests.support.quorum import FakeManager, FakePeers
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
@@ -23,13 +23,13 @@ def test_group_with_different_settings_exits_while_others_continue(trainer: Make
     old = simulated_membership(trainer(), others, FakeManager(2, step=7))
     new = simulated_membership(trainer("--optimizer.lr=1e-3", name="new"), others, FakeManager(2, step=7))
     old.quorum_id = 0
+    new.manager.heal_sources = {0: 1}
+    new._heal = pytest.fail
     others.settings = [old._settings_digest, new._settings_digest]
 
     assert not old._confirm_quorum(), "the group should request another quorum"
     with pytest.raises(SystemExit, match="another one have different training data, settings"):
         new._confirm_quorum()
-    with pytest.raises(SystemExit, match="another one have different training data, settings"):
-        new._heal_state.load_state_dict(old._heal_state.state_dict())
     others.settings = [old._settings_digest]
     assert old._confirm_quorum()
 
@@ -59,21 +59,61 @@ def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
     assert membership.needs_quorum
 
 
-def test_rank_waits_for_queued_groups_if_another_rank_does_and_fails_if_only_some_ranks_healed(
-    trainer: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rank_waits_for_queued_groups_if_another_rank_does(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first step waits for queued groups. The deadline has passed on rank 0, but not yet on rank 1."""
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(1))
     membership._expected_groups, membership._start_deadline = 2, 0.0
     assert membership._confirm_quorum()
 
     membership.has_trained = False
-    monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda waits: [1])
+    monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda waits, differs: [1, 0])
     assert not membership._confirm_quorum()
 
-    monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda heals, least: [heals + 1, least])
-    with pytest.raises(RuntimeError, match="only some ranks of this replica group could heal"):
-        membership.try_start_step(lambda: 0)
+
+def test_group_heals_while_it_waits_for_queued_groups(trainer: Make) -> None:
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(2))
+    membership._expected_groups, membership.manager.heal_sources = 3, {0: 1}
+    membership._heal = membership.manager.heal_sources.clear
+    assert not membership._confirm_quorum()
+    assert not membership.manager.heal_sources
+
+
+def test_failed_heal_spoils_only_a_new_group_which_then_neither_trains_nor_saves(trainer: Make) -> None:
+    from launcher.train.gradients.weight_hash import weight_hash
+    from launcher.train.membership.departure import Departure
+
+    source, joiner = trainer("--training.steps=1"), trainer(name="joiner")
+    source.run()
+    state, initial = state_for_heal(source), weight_hash(joiner._model.parameters())
+    membership = simulated_membership(joiner, FakePeers(), manager := FakeManager(2))
+    for has_trained, quorum_id, step in ((True, -1, 0), (False, 1, 0), (False, -1, 5), (False, -1, 0)):
+        assert weight_hash(joiner._model.parameters()) == initial
+        membership.has_trained, membership.quorum_id, manager.step = has_trained, quorum_id, step
+        membership._heal_waiter.forget_failures()
+        with pytest.raises(ConnectionError):
+            heal_with(joiner, state, ConnectionError())
+
+    with pytest.raises(SystemExit, match="a heal was interrupted"):
+        membership.try_start_step(pytest.fail)
+    membership._stop_request.is_set = True
+    assert membership.decide_departure() is Departure.LEAVES
+
+    heal_with(joiner, state)
+    assert membership.try_start_step(pytest.fail)
+    assert weight_hash(joiner._model.parameters()) == weight_hash(source._model.parameters())
+    assert (manager.step, joiner._saves.lineage) == (1, source._saves.lineage)
+
+
+def test_group_reads_run_secret_and_exits_with_advice_if_ipv6_is_disabled(
+    trainer: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "secret").write_text("abc")
+    monkeypatch.setenv("TFT_SECRET", str(tmp_path / "secret"))
+    membership = trainer()._membership
+    assert membership._healer._secret == b"abc"
+    monkeypatch.setattr("launcher.train.membership.membership.has_ipv6", lambda: False)
+    with pytest.raises(SystemExit, match="boot it without ipv6"):
+        membership._create_manager()
 
 
 def test_first_step_waits_for_all_groups_until_deadline_then_for_minimum(trainer: Make) -> None:
@@ -123,8 +163,8 @@ def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) 
     assert not membership._ensure_state(instance._saves.load), "the group should request another quorum"
     assert membership.manager.current_step() == 2
 
-    membership.needs_state = True
-    assert membership._ensure_state(lambda: pytest.fail("it has healed"))
+    membership.needs_state, membership.manager.heal_sources = True, {0: 1}
+    assert membership._ensure_state(lambda: pytest.fail("it can heal"))
 
 
 def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_damaged(

@@ -18,11 +18,9 @@ from torch.distributed import TCPStore
 from torchft import Manager
 from torchft.process_group import ProcessGroupWrapper
 
-from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.common.system import wait_until
 from launcher.train.exchange.gloo import WatchedGlooGroup
-from launcher.train.membership.heal_transport import HealTransport
 from launcher.train.quorum import manager as quorum
 from launcher.train.quorum.collectives import commit
 from launcher.train.quorum.manager import FailFastManager, LighthouseWatcher, TrainerManager, read_lighthouse_status
@@ -57,7 +55,6 @@ def single_rank_manager(address: str, **kwargs: Any) -> Iterator[TrainerManager]
         store_port=store.port,
         lighthouse_addr=address,
         replica_id="replica_0",
-        checkpoint_transport=HealTransport("127.0.0.1", RankSettings()),
         **kwargs,
     )
 
@@ -104,21 +101,6 @@ def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
             )
         assert manager.current_step() == 1
         manager.shutdown()
-
-
-def test_commit_fails_if_heal_transport_times_out_withdrawing_its_offer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The update would change the state during the transfer. The group is healthy, and continues training."""
-    manager = object.__new__(TrainerManager)
-    manager._nccl = lambda: None
-    errors: list[Exception] = []
-
-    def disallow_checkpoint() -> None:
-        raise TimeoutError
-
-    manager._checkpoint_transport = SimpleNamespace(disallow_checkpoint=disallow_checkpoint)
-    monkeypatch.setattr(manager, "report_error", errors.append)
-    monkeypatch.setattr(FailFastManager, "should_commit", lambda self, timeout: not errors)
-    assert not manager.should_commit()
 
 
 def test_lighthouse_watcher_reports_waiting_group_only_while_enabled_and_lighthouse_is_up(

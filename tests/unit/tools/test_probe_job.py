@@ -40,7 +40,7 @@ def test_doctor_passes_on_two_healthy_nodes(settings: Settings, monkeypatch: pyt
         "16 ranks reach each other, and each sends 32 GB/s over NCCL, and 0.9 GB/s over TCP during an all-reduce"
     )
     assert findings["heal"].message == (
-        "a group heals in about 6.0 s, and all groups wait for it; each rank receives 2 GB/s over TCP from 10.1.0.5"
+        "a group heals in about 6.0 s, and all groups wait for it; each rank receives 2 GB/s over NCCL"
     )
     assert findings["speed"].message.startswith("the gradient exchange takes ")
 
@@ -251,11 +251,7 @@ def test_doctor_estimates_heal_time_from_measured_bandwidth_and_warns_if_it_is_l
     result = probe_job.check_heal_time(settings, facts, "")
     assert result.status == status
     assert f"heals in about {duration}," in result.message
-    assert "IPoIB" in result.advice
-    assert (
-        "unset `interface`"
-        in probe_job.check_heal_time(settings.model_copy(update={"interface": "e"}), facts, "").advice
-    )
+    assert "set `interface`" in result.advice
 
 
 def test_doctor_reports_failed_trial_heal_with_its_error(settings: Settings) -> None:

@@ -1,0 +1,133 @@
+"""Copy tensors between replica groups with the all-to-all of the gradient exchange, over gloo (TCP) or NCCL.
+
+Only raw bytes are sent. Each group splits its own tensors in the same way, so nothing from a peer is parsed. Groups
+that neither send nor receive exchange empty messages, because an all-to-all requires all members.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import NamedTuple
+
+import torch
+from torch.distributed import ProcessGroup, Work
+from torch.distributed.distributed_c10d import AllToAllOptions
+
+from launcher.train.exchange.transfer_checksum import TransferChecksum
+
+#: The most that a rank sends in one message, to all of its receivers together. Each message has its own timeout.
+TCP_MESSAGE_BYTES = 8 << 20
+NCCL_MESSAGE_BYTES = 32 << 20
+#: One message is transferred while the previous one is unpacked.
+MESSAGES_IN_FLIGHT = 2
+
+#: The flat byte tensors that are sent in one message.
+Chunk = list[torch.Tensor]
+
+
+def split_bytes(tensors: Iterable[torch.Tensor], chunk_bytes: int) -> list[Chunk]:
+    """Split the tensors into chunks of at most ``chunk_bytes``. The pieces of a contiguous tensor are views."""
+    chunks: list[Chunk] = []
+    free_bytes = 0
+    for tensor in filter(torch.numel, tensors):
+        for piece in tensor.detach().contiguous().view(-1).view(torch.uint8).split(chunk_bytes):
+            if len(piece) > free_bytes:
+                chunks.append([])
+                free_bytes = chunk_bytes
+            chunks[-1].append(piece)
+            free_bytes -= len(piece)
+    return chunks
+
+
+class Message(NamedTuple):
+    """A running all-to-all, and the buffers that must outlive it."""
+
+    chunk: Chunk
+    sent: torch.Tensor
+    received: torch.Tensor
+    work: Work
+
+
+@dataclass(frozen=True, kw_only=True)
+class StateCopy:
+    """One rank's part in a copy. All members of ``group`` must make the same calls, with tensors of the same sizes."""
+
+    group: ProcessGroup
+    member_index: int
+    num_members: int
+    sources: Mapping[int, int]
+    """The index of each receiving member, and the index of the member from which it receives."""
+    device: torch.device
+    over_tcp: bool
+    timeout: timedelta
+
+    @property
+    def is_receiver(self) -> bool:
+        return self.member_index in self.sources
+
+    def split(self, tensors: Iterable[torch.Tensor]) -> list[Chunk]:
+        """Split ``tensors``, which must be contiguous in a receiver, into one chunk per message."""
+        message_bytes = TCP_MESSAGE_BYTES if self.over_tcp else NCCL_MESSAGE_BYTES
+        most_receivers = max(Counter(self.sources.values()).values())
+        return split_bytes(tensors, message_bytes // most_receivers)
+
+    def transfer(self, chunks: Sequence[Chunk]) -> torch.Tensor:
+        """Overwrite the receivers' ``chunks``, and return a checksum whose sum over all members is 0 if all is intact.
+
+        gloo raises an error if the transfer fails. With NCCL, the caller must check the process group.
+        """
+        checksum = TransferChecksum()
+        in_flight: deque[Message] = deque()
+        for chunk in chunks:
+            in_flight.append(self._start_message(chunk, checksum))
+            if len(in_flight) == MESSAGES_IN_FLIGHT:
+                self._finish_message(in_flight.popleft(), checksum)
+        while in_flight:
+            self._finish_message(in_flight.popleft(), checksum)
+        return checksum.total(self.device).cpu()
+
+    def _start_message(self, chunk: Chunk, checksum: TransferChecksum) -> Message:
+        size = sum(map(len, chunk))
+        sent_sizes = [0] * self.num_members
+        received_sizes = [0] * self.num_members
+        for receiver, source in self.sources.items():
+            if source == self.member_index:
+                sent_sizes[receiver] = size
+            if receiver == self.member_index:
+                received_sizes[source] = size
+
+        sent = self._allocate(sum(sent_sizes))
+        num_receivers = len(sent) // size
+        if num_receivers:
+            content = torch.cat([piece.to(self.device) for piece in chunk])
+            checksum.add(content, num_receivers)
+            sent.view(num_receivers, size).copy_(content)
+
+        received = self._allocate(sum(received_sizes))
+        options = AllToAllOptions()
+        options.timeout = self.timeout
+        work = self.group.alltoall_base(received, sent, received_sizes, sent_sizes, options)
+        return Message(chunk, sent, received, work)
+
+    def _finish_message(self, message: Message, checksum: TransferChecksum) -> None:
+        message.work.wait()
+        if self.device.type != "cpu":
+            # With NCCL, only the stream has waited. Copies that pile up behind a lost peer could fill the GPU's queue.
+            torch.accelerator.current_stream().synchronize()
+        if not self.is_receiver:
+            return
+
+        content = message.received.to(self.device)
+        checksum.add(content, -1)
+        lengths = [len(piece) for piece in message.chunk]
+        for piece, received in zip(message.chunk, content.split(lengths), strict=True):
+            piece.copy_(received)
+
+    def _allocate(self, size: int) -> torch.Tensor:
+        """Allocate a message buffer, in host memory for TCP and on the device for NCCL."""
+        if self.over_tcp:
+            return torch.empty(size, dtype=torch.uint8, pin_memory=self.device.type != "cpu")
+        return torch.empty(size, dtype=torch.uint8, device=self.device)

@@ -1,0 +1,144 @@
+"""Copy the training state to the replica groups that lack it, over the transport of the gradients.
+
+All members of a quorum take part, after they have connected and while none of them computes. The exchange's timeout,
+loss detection and fallback to TCP therefore apply to heals too. ``test_heal.py`` checks these invariants:
+
+1. No state is sent or received unless every member has proved that it has the run's secret.
+2. A heal changes only its receivers, and succeeds on all ranks of a group or on none.
+3. A receiver whose state is worth keeping keeps it until all of the new state has been verified.
+4. A heal may take any time, as long as each of its messages arrives within the timeout.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+import struct
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import NamedTuple
+
+import torch
+
+from launcher.checkpoints.lineage import MAX_QUORUMS, Lineage
+from launcher.train.exchange.group_network import GroupNetwork
+from launcher.train.membership.heal_wait import HealWaiter
+from launcher.train.quorum.collectives import gather_over_groups, max_over_ranks, run_or_fail_step
+from launcher.train.quorum.step_manager import StepManager
+
+#: After each round of this many messages, the groups compare checksums, and the ranks of a group check for errors.
+MESSAGES_PER_ROUND = 16
+#: Slowest transfer rate that `transfer_timeout` allows for.
+MIN_BYTES_PER_SECOND = 20e6
+#: Time allowed for any transfer, in addition to the time that depends on its size.
+BASE_TIMEOUT_SECONDS = 60.0
+#: A nonce or a proof, as the 64-bit integers that the groups gather.
+TOKEN = struct.Struct("4q")
+
+
+def transfer_timeout(state: Iterable[torch.Tensor]) -> timedelta:
+    """Return `BASE_TIMEOUT_SECONDS` plus the time needed to transfer ``state`` at `MIN_BYTES_PER_SECOND`."""
+    return timedelta(seconds=BASE_TIMEOUT_SECONDS + sum(tensor.nbytes for tensor in state) / MIN_BYTES_PER_SECOND)
+
+
+class StateOrigin(NamedTuple):
+    """What a heal transfers in addition to the model's tensors."""
+
+    replica: int
+    step_counters: list[int]
+    lineage: Lineage
+
+    def to_tensors(self) -> list[torch.Tensor]:
+        """Return tensors whose sizes are the same in all groups."""
+        padding = [(0, 0)] * (MAX_QUORUMS - len(self.lineage))
+        numbers = torch.tensor([self.replica, len(self.lineage), *self.step_counters])
+        return [numbers, torch.tensor([*self.lineage, *padding])]
+
+    @classmethod
+    def from_tensors(cls, numbers: torch.Tensor, lineage: torch.Tensor) -> StateOrigin:
+        replica, num_quorums, *step_counters = numbers.tolist()
+        return cls(replica, step_counters, tuple(map(tuple, lineage[:num_quorums].tolist())))
+
+
+class Healer:
+    """Runs one rank's part of a heal. On all ranks, the receivers call `receive` and all other members call `send`."""
+
+    def __init__(self, network: GroupNetwork, waiter: HealWaiter, secret: bytes) -> None:
+        """``secret`` is empty if the run has none."""
+        self._network = network
+        self._waiter = waiter
+        self._secret = secret
+        self.has_partial_state = False
+        """True if a heal into this rank's own tensors has failed, and none has succeeded since."""
+
+    def send(self, manager: StepManager, state: Sequence[torch.Tensor]) -> None:
+        """Send ``state`` to this rank's receivers, if it has any, and wait for the heal or raise `StepFailedError`."""
+        self._verify_members(manager, state)
+        self._copy(manager, state)
+
+    @torch.no_grad()
+    def receive(self, manager: StepManager, state: Sequence[torch.Tensor], *, is_disposable: bool) -> None:
+        """Overwrite ``state`` with that of another group, or raise `StepFailedError`.
+
+        If ``state`` is disposable, this needs no memory for a second copy, but a failure sets `has_partial_state`.
+        """
+        with self._waiter.count_heal():
+            self._verify_members(manager, state)
+            if is_disposable:
+                self.has_partial_state = True
+                received = [tensor.contiguous() for tensor in state]
+            else:
+                received = allocate_like(state)
+            self._copy(manager, received)
+
+        for tensor in reversed(state):
+            tensor.copy_(received.pop())
+        self.has_partial_state = False
+        if torch.accelerator.is_available():
+            torch.accelerator.synchronize()
+            torch.accelerator.empty_cache()  # Make the memory of the second copy available to NCCL.
+
+    def _verify_members(self, manager: StepManager, state: Sequence[torch.Tensor]) -> None:
+        """Raise `StepFailedError` unless all members have the run's secret, and tensors of the same sizes.
+
+        A proof covers its member's index and a new nonce of each member, so it can be neither copied nor replayed. It
+        also covers the sizes, because gloo terminates a process that receives a longer message than it expects.
+        """
+        own_index = manager.participating_rank()
+        nonce = list(TOKEN.unpack(secrets.token_bytes(TOKEN.size)))
+        nonces = gather_over_groups(manager, *nonce)
+        nonces[own_index] = nonce  # Another member could have replaced it in the all-reduce.
+        sizes = [tensor.nbytes for tensor in state]
+        key = hmac.digest(self._secret, f"heal {nonces} {sizes}".encode(), "sha256")
+
+        def prove(member_index: int) -> bytes:
+            return hmac.digest(key, str(member_index).encode(), "sha256")
+
+        proofs = gather_over_groups(manager, *TOKEN.unpack(prove(own_index)))
+
+        def check_proofs() -> None:
+            for member_index, proof in enumerate(proofs):
+                if not hmac.compare_digest(TOKEN.pack(*proof), prove(member_index)):
+                    raise PermissionError("cannot heal: a replica group has another secret, or tensors of other sizes")
+
+        run_or_fail_step(manager, check_proofs)
+
+    def _copy(self, manager: StepManager, tensors: Sequence[torch.Tensor]) -> None:
+        if torch.accelerator.is_available():
+            torch.accelerator.synchronize()  # Other streams may still use the tensors.
+        copy = self._network.plan_copy(manager.heal_sources)
+        chunks = copy.split(tensors)
+        (most_chunks,) = max_over_ranks(len(chunks))
+        for start in range(0, most_chunks, MESSAGES_PER_ROUND):
+            round_chunks = chunks[start : start + MESSAGES_PER_ROUND]
+            run_or_fail_step(manager, partial(self._waiter.on_round, start / most_chunks))
+            run_or_fail_step(manager, partial(self._network.copy_chunks, copy, round_chunks))
+
+
+def allocate_like(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Allocate contiguous tensors like ``tensors``, all in host memory if they do not all fit on the GPU."""
+    try:
+        return [torch.empty(each.shape, dtype=each.dtype, device=each.device) for each in tensors]
+    except torch.OutOfMemoryError:
+        return [torch.empty(each.shape, dtype=each.dtype) for each in tensors]

@@ -1,0 +1,144 @@
+"""The invariants of a heal hold between groups with real managers and gloo."""
+
+from __future__ import annotations
+
+import random
+import weakref
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from launcher.common.protocol.exit_causes import RankExit
+from launcher.common.protocol.transport import Transport
+from launcher.train.membership import heal, heal_wait
+from launcher.train.quorum.collectives import StepFailedError
+from tests.support.healing_groups import heal_all, make_groups, on_message
+
+__all__ = ["make_groups"]
+pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
+
+
+def flip_two_bits(sent):
+    """Corrupt a message in a way that would cancel out in an XOR of its words."""
+    sent[:16:8] ^= 1
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_failed_heal_spoils_no_state_that_is_worth_keeping_and_can_be_repeated(make_groups, seed):
+    rng = random.Random(seed)
+    steps = [3, rng.choice([0, 1]), *rng.choices([0, 1, 3], k=rng.randrange(3))]
+    rng.shuffle(steps)
+    groups = make_groups(*steps)
+    corrupts, failing_message = seed % 2, rng.randrange(16)
+    victim = groups[steps.index(3)] if corrupts else rng.choice(groups)
+
+    def fail_once(number, sent):
+        assert len(sent) <= 1000, "the buffer must not grow with the number of receivers"
+        if number == failing_message:
+            if not corrupts:
+                raise ConnectionError
+            sent[rng.randrange(len(sent))] ^= 1 << rng.randrange(8)
+
+    on_message(victim, fail_once)
+    assert {type(error) for error in heal_all(groups)} == {StepFailedError}
+    for group in groups:
+        assert group.healer.has_partial_state == (group.step == 0)
+        assert group.healer.has_partial_state or group.has_state_of(group.step)
+
+    assert not any(heal_all(groups))
+    assert all(group.has_state_of(3) and not group.healer.has_partial_state for group in groups)
+
+
+def test_only_the_joiner_exits_after_repeated_corrupted_heals(make_groups):
+    groups = source, joiner = make_groups(3, 0)
+    on_message(source, lambda _, sent: flip_two_bits(sent))
+    for _ in range(heal_wait.MAX_CONSECUTIVE_FAILURES):
+        assert [type(error) for error in heal_all(groups)] == [StepFailedError] * 2
+    assert [type(error) for error in heal_all(groups)] == [StepFailedError, RankExit]
+    assert {event["problem"] for event in joiner.events("damaged")} == {"the state was corrupted in transit"}
+
+
+@pytest.mark.parametrize("difference", ["other secret", "no secret", "other sizes", "replayed proof"])
+def test_no_state_is_sent_unless_the_joiner_has_the_secret_and_the_same_sizes(make_groups, monkeypatch, difference):
+    groups = source, joiner = make_groups(3, 1)
+    if difference == "other sizes":
+        joiner.state.pop()
+    elif difference == "replayed proof":
+        gather, recorded = heal.gather_over_groups, []
+
+        def repeat_first_messages(manager, *values):
+            if manager is joiner.manager:
+                recorded.append(values)
+                values = recorded[(len(recorded) - 1) % 2]
+            return gather(manager, *values)
+
+        monkeypatch.setattr(heal, "gather_over_groups", repeat_first_messages)
+        assert not any(heal_all(groups))
+    else:
+        joiner.healer._secret = b"other" if difference == "other secret" else b""
+
+    messages = []
+    on_message(source, lambda number, _: messages.append(number))
+    errors = heal_all(groups)
+    assert "has another secret" in str(errors[0])
+    assert isinstance(errors[1], StepFailedError)
+    assert not messages
+
+
+@pytest.mark.parametrize("fault", ["raises", "reports an error", "corrupts"])
+def test_heal_completes_over_tcp_in_its_second_try_if_nccl_is_broken(make_groups, fault):
+    groups = source, joiner = make_groups(3, 0)
+
+    def alltoall_base(received, *_):
+        if fault == "raises":
+            raise RuntimeError("unhandled system error")
+        received.zero_()
+        return SimpleNamespace(wait=int)
+
+    error = RuntimeError("aborted") if fault == "reports an error" else None
+    for network in (source.network, joiner.network):
+        network.nccl = SimpleNamespace(alltoall_base=alltoall_base, errored=lambda: error, abort_in_background=int)
+        network.agreement = replace(network.agreement, fastest=Transport.OVERLAP, transport=Transport.OVERLAP)
+
+    assert all(heal_all(groups, before=lambda group: group.network._agree()))
+    assert not any(heal_all(groups, before=lambda group: group.network._agree()))
+    assert joiner.has_state_of(3)
+    assert source.network.agreement.has_fallen_back_from(Transport.NCCL)
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_only_a_trained_joiner_allocates_a_second_copy_and_frees_it_for_nccl(make_groups, monkeypatch, step):
+    allocate, allocated, remaining = heal.allocate_like, [], []
+
+    def allocate_and_remember(tensors):
+        copies = allocate(tensors)
+        allocated.extend(map(weakref.ref, copies))
+        return copies
+
+    def empty_cache():
+        remaining.append(sum(each() is not None for each in allocated))
+
+    accelerator = SimpleNamespace(is_available=lambda: True, synchronize=int, empty_cache=empty_cache)
+    monkeypatch.setattr(heal, "torch", SimpleNamespace(empty=torch.empty, accelerator=accelerator))
+    monkeypatch.setattr(heal, "allocate_like", allocate_and_remember)
+    assert not any(heal_all(make_groups(3, step)))
+    assert (bool(allocated), remaining) == (step > 0, [0])
+
+
+def test_second_copy_leaves_the_gpu_to_the_messages_if_it_does_not_fit(monkeypatch):
+    state, empty = [torch.empty(size, device="meta") for size in (1, 100)], torch.empty
+
+    def allocate(shape, **options):
+        if "device" in options and shape == (100,):
+            raise torch.OutOfMemoryError
+        return empty(shape, **options)
+
+    monkeypatch.setattr(torch, "empty", allocate)
+    assert [each.device.type for each in heal.allocate_like(state)] == ["cpu", "cpu"]
+
+
+def test_heal_timeout_grows_with_state_size():
+    large = torch.empty(int(heal.MIN_BYTES_PER_SECOND) * 100, dtype=torch.int8, device="meta")
+    assert heal.transfer_timeout([large]).total_seconds() == heal.BASE_TIMEOUT_SECONDS + 100
