@@ -314,10 +314,16 @@ def compatibility_problem(folder: Path, sizes: Sizes, expected_shapes: Shapes) -
 
     differences = ", ".join(f"{name} {value} instead of {sizes[name]}" for name, value in different.items())
     table = ", ".join(f"{name} = {str(value).lower()}" for name, value in different.items())
-    return (
+    problem = (
         f"the model in {folder} does not match the configured sizes: {differences}. Use its config file in configs/, "
         f"or set these values under [model.sizes]: {table}"
     )
+    if all(name.startswith("rope_") for name in different):
+        problem += (
+            ". To extend the context instead, copy the model's folder, set the new RoPE values in the copy's "
+            f"{HF_CONFIG_FILE} too, and pass the copy to --from"
+        )
+    return problem
 
 
 def check_shapes(entries: Mapping[str, TensorEntry], expected_shapes: Shapes) -> None:

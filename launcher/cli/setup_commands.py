@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -140,6 +141,9 @@ def assets(
     """Download the Llama 3.1 tokenizer (requires HF_TOKEN or `hf auth login`), or tokenize a dataset."""
     from launcher.data.assets.command import AssetsRequest, prepare_assets
     from launcher.data.assets.formats.documents import ReadOptions
+    from launcher.jobs.dataset_readers import require_no_reader
+    from launcher.run.directory import Outputs
+    from launcher.slurm.commands import Slurm
 
     # An empty shell variable must not select the current directory.
     text_files = [Path(file) for file in files or () if file]
@@ -170,7 +174,8 @@ def assets(
         model=model,
         weights=weights,
     )
-    echo(f"done: {prepare_assets(DEFAULT_OUTPUTS, request, echo)}")
+    guard = partial(require_no_reader, Outputs(DEFAULT_OUTPUTS), Slurm(), echo)
+    echo(f"done: {prepare_assets(DEFAULT_OUTPUTS, request, echo, guard)}")
 
 
 @app.command()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from launcher.data.tokens import TokenFileInfo, map_in_threads, token_files
 
@@ -36,30 +38,87 @@ class Dataset:
         return bool(self.tokens and other.tokens and self.tokens != other.tokens)
 
 
-def inspect_dataset(path: str) -> tuple[Dataset, FileLengths]:
-    """Sample the token files at ``path`` and return the dataset and its files, or raise ValueError if one is unusable.
+class ChangedFileError(OSError):
+    """A token file no longer has the contents with which it was opened."""
+
+
+class VerifiedFile:
+    """A token file whose reads fail while its size or sampled contents differ from the original ones.
+
+    The contents are sampled again only if the file's timestamps change, so an identical copy may replace the file.
+    """
+
+    def __init__(self, file: TokenFileInfo, windows: int) -> None:
+        """Hash ``windows`` windows of the file, or raise OSError."""
+        self.path, self.dtype, self.length = file
+        self._windows = windows
+        with self._open() as opened:
+            status = os.fstat(opened.fileno())
+            self.digest = self._hash_windows(opened, status.st_size)
+        self._size = status.st_size
+        self._verified_times = (status.st_mtime_ns, status.st_ctime_ns)
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Read ``size`` bytes at a byte offset, or raise an OSError that names the file.
+
+        The file is not memory-mapped because every mapping also holds the file open. The operating system limits both
+        mappings and open files, and so do some network file systems.
+        """
+        with self._open() as opened:
+            try:
+                content = os.pread(opened.fileno(), size, offset)
+                is_intact = len(content) == size and self._verify(opened)
+            except OSError as error:
+                raise OSError(error.errno, error.strerror, str(self.path)) from error
+        if not is_intact:
+            raise ChangedFileError(f"{self.path} has changed since the run started")
+        return content
+
+    def _open(self) -> BinaryIO:
+        return self.path.open("rb", buffering=0)  # Unbuffered, because Lustre would read 4 MB after every seek.
+
+    def _verify(self, opened: BinaryIO) -> bool:
+        """Return True if the open file has the original contents, and then store its timestamps."""
+        status = os.fstat(opened.fileno())
+        times = (status.st_mtime_ns, status.st_ctime_ns)
+        if status.st_size != self._size:
+            return False
+        if times != self._verified_times and self._hash_windows(opened, self._size) != self.digest:
+            return False
+        self._verified_times = times
+        return True
+
+    def _hash_windows(self, opened: BinaryIO, size: int) -> bytes:
+        """Hash the token count and evenly spaced windows of the open file, which has ``size`` bytes."""
+        digest = hashlib.blake2b(str(self.length).encode(), digest_size=16)
+        for number in range(self._windows):
+            opened.seek(max(0, size - WINDOW_BYTES) * (2 * number + 1) // (2 * self._windows))
+            digest.update(opened.read(WINDOW_BYTES))
+        return digest.digest()
+
+
+def verified_files(path: str) -> list[VerifiedFile]:
+    """Find and sample the token files at ``path``, or raise ValueError if there are none or one is unusable.
 
     This reads a few kilobytes of each file, so it misses an edit between the windows that keeps a file's length.
     """
     files = token_files(path)
     try:
-        hashes = map_in_threads(partial(_hash_windows, count=-(-MIN_WINDOWS // len(files))), files)
+        return map_in_threads(partial(VerifiedFile, windows=-(-MIN_WINDOWS // len(files))), files)
     except OSError as error:
         raise ValueError(f"the token files in {path} cannot be read ({error})") from error
-    fingerprint = hashlib.blake2b(b"".join(hashes), digest_size=8).hexdigest()
-    dataset = Dataset(path=path, tokens=sum(file.length for file in files), fingerprint=fingerprint)
-    return dataset, [(file.path.name, file.length) for file in files]
 
 
-def _hash_windows(file: TokenFileInfo, count: int) -> bytes:
-    """Hash a token file's length and ``count`` evenly spaced windows of it."""
-    digest = hashlib.blake2b(str(file.length).encode(), digest_size=16)
-    size = file.path.stat().st_size
-    with file.path.open("rb", buffering=0) as opened:  # Unbuffered, because Lustre would read 4 MB after every seek.
-        for number in range(count):
-            opened.seek(max(0, size - WINDOW_BYTES) * (2 * number + 1) // (2 * count))
-            digest.update(opened.read(WINDOW_BYTES))
-    return digest.digest()
+def identify_dataset(path: str, files: Sequence[VerifiedFile]) -> Dataset:
+    """Return the token count and fingerprint of the dataset that consists of ``files``."""
+    fingerprint = hashlib.blake2b(b"".join(file.digest for file in files), digest_size=8).hexdigest()
+    return Dataset(path=path, tokens=sum(file.length for file in files), fingerprint=fingerprint)
+
+
+def inspect_dataset(path: str) -> tuple[Dataset, FileLengths]:
+    """Return the dataset at ``path`` and its files, or raise ValueError if one is unusable."""
+    files = verified_files(path)
+    return identify_dataset(path, files), [(file.path.name, file.length) for file in files]
 
 
 def match_datasets(old: Sequence[Dataset], new: Sequence[Dataset], aliases: Mapping[str, str]) -> dict[str, str]:

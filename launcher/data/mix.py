@@ -12,6 +12,10 @@ from fractions import Fraction
 
 from launcher.data.tokens import boundary_tokens, data_path
 
+#: The key in a manifest's ``recorded`` that is true if a limited validation samples each set evenly. Other runs
+#: evaluate the start of each set.
+SPREAD_VALIDATION_KEY = "spreads_validation"
+
 
 @dataclass(frozen=True, slots=True)
 class MixEntry:

@@ -11,11 +11,11 @@ import grain
 import numpy as np
 
 from launcher.data import mix
+from launcher.data.identity import VerifiedFile, verified_files
 from launcher.data.phases import Phase
-from launcher.data.tokens import TokenFileInfo, token_files
 
-#: A function that lists the token files at a path, such as `token_files`.
-TokenFileFinder = Callable[[str], list[TokenFileInfo]]
+#: A function that lists the token files at a path, such as `verified_files`.
+TokenFileFinder = Callable[[str], list[VerifiedFile]]
 
 
 class TokenDataset:
@@ -25,7 +25,7 @@ class TokenDataset:
     and the labels shifted by one token. If a seed is given, the samples are reshuffled in every epoch.
     """
 
-    def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = token_files) -> None:
+    def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = verified_files) -> None:
         """Find the token files and set up the sample order, which is shuffled unless ``seed`` is None.
 
         Args:
@@ -81,30 +81,23 @@ class TokenDataset:
             missing -= count
         return np.concatenate(pieces)
 
-    def _locate_token(self, token: int) -> tuple[TokenFileInfo, int]:
+    def _locate_token(self, token: int) -> tuple[VerifiedFile, int]:
         """Map a position in the stream to a file and a token offset within that file."""
         number = int(np.searchsorted(self._file_ends, token, side="right"))
         file = self._files[number]
         return file, token - int(self._file_ends[number]) + file.length
 
 
-def _read_tokens(file: TokenFileInfo, start: int, count: int) -> np.ndarray:
-    """Read ``count`` tokens from a file, starting at token ``start``.
-
-    The file is not memory-mapped because every mapping also holds the file open. The operating system limits both
-    mappings and open files, and so do some network file systems.
-    """
+def _read_tokens(file: VerifiedFile, start: int, count: int) -> np.ndarray:
+    """Read ``count`` tokens, starting at token ``start``, or raise OSError if the file is unavailable or changed."""
     dtype = np.dtype(file.dtype)
-    # On Lustre, the default buffer is 4 MB, and every read would fill it.
-    with file.path.open("rb", buffering=4096) as opened:
-        opened.seek(start * dtype.itemsize)
-        return np.frombuffer(opened.read(count * dtype.itemsize), dtype, count)
+    return np.frombuffer(file.read(start * dtype.itemsize, count * dtype.itemsize), dtype)
 
 
 class MixedDataset:
     """An endless sequence of samples from a weighted mix of datasets, accessed by position."""
 
-    def __init__(self, phase: Phase, find: TokenFileFinder = token_files) -> None:
+    def __init__(self, phase: Phase, find: TokenFileFinder = verified_files) -> None:
         """Open each dataset to continue where earlier phases stopped, or raise ValueError if one is unusable.
 
         ``find`` lists the token files of a dataset.

@@ -12,12 +12,18 @@ from launcher.config.config_type import JobConfig
 def find_suspicious_values(config: JobConfig) -> Iterator[str]:
     """Yield warnings about config values that are valid but probably unintended.
 
-    They cover weights in the tokenizer directory that the run does not load and, unless the model is a recipe, the
-    learning rate, gradient clipping and validation interval.
+    They cover weights in the tokenizer directory that the run does not load, bfloat16 weights and, unless the model is
+    a recipe, the learning rate, gradient clipping and validation interval.
     """
     folder, checkpoint = config.model.hf_assets_path, config.checkpoint
     if not (checkpoint.initial_load_path or checkpoint.initial_load_in_hf) and has_safetensors(folder):
         yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"
+    if config.training.dtype == "bfloat16":
+        yield (
+            "warning: training.dtype bfloat16 keeps no float32 weights, so small updates are rounded away and many "
+            "weights may never change. Remove it: training.mixed_precision_param selects the precision of the "
+            "computation, and --activation_checkpoint.mode=full saves memory"
+        )
     if ":" in config.model.name:  # A recipe defines its own schedule.
         return
     yield from _learning_rate_warnings(config)

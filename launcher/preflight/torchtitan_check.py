@@ -37,8 +37,10 @@ class ModelCheckResult(NamedTuple):
     """The shape of each weight that a checkpoint must contain, by name, or None if unknown."""
     attention_heads: int = 0
     """The number of attention heads, or 0 if unknown."""
+    code: Mapping[str, str] | None = None
+    """The versions of the training packages and the hashes of the user's modules, or None if unknown."""
     note: str = ""
-    """A message for the user, such as the reason why the check was skipped."""
+    """Lines for the user, such as warnings about the model or the reason why the check was skipped."""
     is_loaded: bool = True
     """False if the check failed to load a TOML configuration or the user's custom modules.
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
+from launcher.checkpoints.run_files import has_trained, preserve_run_files
 from launcher.common.errors import UsageError
 from launcher.common.events.event_types import ExitEvent
 from launcher.common.events.launcher_log import log_error, log_line, record_event
@@ -74,7 +75,13 @@ def join_run(
         )
 
     run = Outputs(settings.outputs).run_for_task(settings.run, array)
+    preserve_run_files(run)
     if not exists_in_listing(run.manifest_path):
+        if has_trained(run):
+            raise UsageError(
+                f"{run.manifest_path} was deleted, and no checkpoint has a copy. A running replica group restores it "
+                "within a minute: restart this task then, or submit a new run if no group is left"
+            )
         script_settings = {"script": script[0], "flags": list(script[1:])} if script else {"script": ""}
         size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}
         _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm, check_setup)

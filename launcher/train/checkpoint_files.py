@@ -1,14 +1,20 @@
-"""Copy a run's settings and tokenizer into each checkpoint, so that it resumes and exports without the run."""
+"""Copy a run's settings, signature and tokenizer into each checkpoint, which then resumes and exports by itself."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from launcher.checkpoints.on_disk import list_checkpoints
+from launcher.common.errors import KitError
+from launcher.common.files import read_json
+from launcher.common.protocol.signature import SIGNATURE_FILE
 from launcher.data.tokens import TOKENIZER_FILE, tokenizer_files
+from launcher.run.directory import RunDir
+from launcher.train.runtime.rank_signature import code_signature
 
 #: The manifest and the config copy, as `launcher.run.directory.RunDir` names them.
 RUN_FILES = ("run.json", "config.toml")
@@ -25,11 +31,13 @@ def copy_run_files(destination: Path, tokenizers: Sequence[Path]) -> None:
         earlier = [path for _, path in reversed(list_checkpoints(destination.parent))]
         for name in RUN_FILES:
             if folder := _first_folder_with(name, [destination.parent.parent, *earlier]):
-                _copy_durably(folder / name, destination)
+                _write_durably(destination / name, (folder / name).read_bytes())
         if folder := _first_folder_with(TOKENIZER_FILE, [*earlier[:1], *tokenizers]):
             for file in tokenizer_files(folder):
-                _copy_durably(file, destination)
-    except OSError as error:  # The weights are worth saving without these files.
+                _write_durably(destination / file.name, file.read_bytes())
+        recorded = read_json(RunDir(destination.parent.parent).signature) or {}
+        _write_durably(destination / SIGNATURE_FILE, json.dumps({**recorded, **code_signature()}, indent=2).encode())
+    except (OSError, KitError) as error:  # The weights are worth saving without these files.
         print(f"{destination} lacks a copy of the run's settings or tokenizer: {error}", flush=True)
 
 
@@ -37,12 +45,11 @@ def _first_folder_with(name: str, folders: Iterable[Path]) -> Path | None:
     return next((folder for folder in folders if os.path.isfile(folder / name)), None)
 
 
-def _copy_durably(file: Path, folder: Path) -> None:
-    """Copy and sync a file, leaving no partial copy after an error."""
-    copy = folder / file.name
+def _write_durably(copy: Path, content: bytes) -> None:
+    """Write and sync a file, leaving no partial copy after an error."""
     try:
         with copy.open("wb") as opened:
-            opened.write(file.read_bytes())
+            opened.write(content)
             opened.flush()
             os.fsync(opened.fileno())
     except OSError:

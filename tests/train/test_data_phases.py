@@ -80,7 +80,7 @@ def test_resume_with_new_seq_len_keeps_state_and_rejects_data_changed_after_subm
         )
 
     write_tokens(Path("outputs/assets/a/more"), range(100))
-    with pytest.raises(SystemExit, match="was saved with different training data"):
+    with pytest.raises(SystemExit, match="changed since the run started: the training data in"):
         start(second)
 
 
@@ -105,7 +105,7 @@ def test_read_contents_returns_step_digest_and_shapes_of_checkpoint(trainer: Mak
     instance = trainer("--checkpoint.enable")
     instance.run()
     contents = on_disk.read_contents((tmp_path / "run" / "checkpoint" / f"step-{STEPS}").rename(tmp_path / "best"))
-    assert (contents.step, contents.data_digest) == (STEPS, instance._batches.digest)
+    assert (contents.step, contents.data_digest) == (STEPS, instance._batches.phase_digest)
     assert contents.tensors["model.tok_embeddings.weight"] == (2048, 64)
 
 

@@ -18,12 +18,13 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 def first_sample(folder: str, rank: int) -> object:
     """Return the first sample that a rank reads, or its error message. Only rank 0 may list the files."""
-    from launcher.train.step import micro_batches
+    from launcher.train.runtime.recorder import recorder
+    from launcher.train.step import token_reader
 
     if rank != 0:
-        vars(micro_batches)["token_files"] = None
+        vars(token_reader)["verified_files"] = None
     try:
-        return TokenDataset(folder, 4, None, micro_batches.find_token_files).batch(0, 1).tolist()
+        return TokenDataset(folder, 4, None, token_reader.TokenReader(recorder()).find_files).batch(0, 1).tolist()
     except ValueError as error:
         return str(error)
 

@@ -22,6 +22,8 @@ Signature = Mapping[str, str]
 HASH_PREFIX = "sha256:"
 #: Key that the record has once a second group has joined a run that started with one.
 GROWN_KEY = "has grown"
+#: The name of the signature in a checkpoint.
+SIGNATURE_FILE = "signature.json"
 #: Maximum number of differences that a message names.
 MAX_LISTED_DIFFERENCES = 4
 
@@ -78,13 +80,31 @@ def _find_differences(own: Signature, recorded: Signature) -> dict[str, str]:
     }
 
 
-def describe_differences(differences: Mapping[str, str], advice: str) -> str:
-    """Return the error message for a group with these differences. ``advice`` is how to train with the changes."""
+def _list_differences(differences: Mapping[str, str]) -> str:
     names = [*differences.values()]
     more = f" and {len(names) - MAX_LISTED_DIFFERENCES} more" if len(names) > MAX_LISTED_DIFFERENCES else ""
+    return f"{', '.join(names[:MAX_LISTED_DIFFERENCES])}{more}"
+
+
+def describe_differences(differences: Mapping[str, str], advice: str) -> str:
+    """Return the error message for a group with these differences. ``advice`` is how to train with the changes."""
     return (
         "this replica group cannot join because these changed since the run started: "
-        f"{', '.join(names[:MAX_LISTED_DIFFERENCES])}{more}. Undo the change and restart the group, or {advice}"
+        f"{_list_differences(differences)}. Undo the change and restart the group, or {advice}"
+    )
+
+
+def changed_code_warning(checkpoint: Path, code: Signature) -> str:
+    """Return a warning if ``code`` differs from the signature in a checkpoint, or else an empty string."""
+    try:
+        differences = _find_differences(code, read_json(checkpoint / SIGNATURE_FILE) or {})
+    except KitError as error:
+        return f"warning: could not compare the current code with the checkpoint's: {error}"
+    if not differences:
+        return ""
+    return (
+        f"warning: these changed since {checkpoint} was saved: {_list_differences(differences)}. The current code "
+        "defines the model, so the same weights may compute a different result. Undo the change unless it is intended"
     )
 
 
@@ -93,6 +113,7 @@ def resubmit_advice(run: str) -> str:
     return f"keep the change: run `{LAUNCHER} cancel {run}` and submit again"
 
 
-def resume_advice(run: str) -> str:
-    """Return the ``advice`` for a run of one of the trainers."""
-    return f"keep the change: run `{LAUNCHER} cancel {run}; {LAUNCHER} submit --resume {run}`"
+def resume_advice(run: str, flags: str = "") -> str:
+    """Return the ``advice`` for a run of one of the trainers, with any torchtitan ``flags`` that the resume needs."""
+    arguments = f"{run} -- {flags}" if flags else run
+    return f"keep the change: run `{LAUNCHER} cancel {run}; {LAUNCHER} submit --resume {arguments}`"

@@ -18,7 +18,7 @@ from launcher.data.assets.convert import TextInput, build_token_files
 from launcher.data.assets.debug import build_debug_corpus
 from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, ReadOptions
 from launcher.data.assets.formats.text_decoding import check_encoding
-from launcher.data.assets.publish import STAGING_DIR, dataset_lock
+from launcher.data.assets.publish import STAGING_DIR, ChangeGuard, allow_changes, dataset_lock
 from launcher.data.assets.sources import SourceRecord
 from launcher.data.assets.text_folder import resolve_inputs
 from launcher.data.assets.tokenizer_training import ensure_tokenizer
@@ -42,12 +42,18 @@ class AssetsRequest:
     weights: bool
 
 
-def prepare_assets(outputs: Path, request: AssetsRequest, echo: Echo) -> Path:
+def prepare_assets(outputs: Path, request: AssetsRequest, echo: Echo, guard: ChangeGuard) -> Path:
     """Build and preview the requested dataset, or else download the model's files, and return the folder."""
     with stop_on_signals():
         if request.dataset:
             folder = import_c4(
-                outputs, request.dataset, request.shards, request.tokenizer, echo, remove_others=request.remove_others
+                outputs,
+                request.dataset,
+                request.shards,
+                request.tokenizer,
+                echo,
+                remove_others=request.remove_others,
+                guard=guard,
             )
         elif request.files:
             folder = import_text(
@@ -59,6 +65,7 @@ def prepare_assets(outputs: Path, request: AssetsRequest, echo: Echo) -> Path:
                 request.reading,
                 remove_others=request.remove_others,
                 new_tokenizer=request.new_tokenizer,
+                guard=guard,
             )
         elif request.debug:
             folder = build_debug_corpus(outputs)
@@ -79,7 +86,14 @@ def download_model_assets(outputs: Path, model: str, *, weights: bool) -> Path:
 
 
 def import_c4(
-    outputs: Path, name: str, count: int, tokenizer: Path, echo: Echo, *, remove_others: bool = False
+    outputs: Path,
+    name: str,
+    count: int,
+    tokenizer: Path,
+    echo: Echo,
+    *,
+    remove_others: bool = False,
+    guard: ChangeGuard = allow_changes,
 ) -> Path:
     """Download and tokenize the first ``count`` shards of the c4 split ``name``, and return the dataset's folder.
 
@@ -109,8 +123,12 @@ def import_c4(
             partial(hub.download_c4_shard, file, folder / STAGING_DIR), SourceRecord(f"allenai/c4/{file}")
         )
 
+    if not folder.exists():  # An empty folder would be in the way of restoring a renamed dataset.
+        guard(folder, inputs)
     with dataset_lock(folder):
-        build_token_files(folder, inputs, tokenizer, DEFAULT_READ_OPTIONS, echo, remove_others=remove_others)
+        build_token_files(
+            folder, inputs, tokenizer, DEFAULT_READ_OPTIONS, echo, guard=guard, remove_others=remove_others
+        )
     return folder
 
 
@@ -124,6 +142,7 @@ def import_text(
     *,
     remove_others: bool = False,
     new_tokenizer: int = 0,
+    guard: ChangeGuard = allow_changes,
 ) -> Path:
     """Tokenize new or changed inputs into the dataset ``outputs/assets/NAME``, and return that folder.
 
@@ -139,6 +158,8 @@ def import_text(
         raise UsageError("these files contain only dataset metadata; specify the dataset's folder or all of its files")
 
     folder = outputs / "assets" / name
+    if not folder.exists():  # An empty folder would be in the way of restoring a renamed dataset.
+        guard(folder, [file.stem for file in files])
     with dataset_lock(folder):
         records = sources.load_records(folder, folder / STAGING_DIR)
         by_name = sources.assign_names(files, records, remove_others=remove_others)
@@ -147,5 +168,5 @@ def import_text(
         inputs = {
             name: TextInput(partial(Path, file), sources.stat_source(file, reading)) for name, file in by_name.items()
         }
-        build_token_files(folder, inputs, tokenizer, reading, echo, remove_others=remove_others)
+        build_token_files(folder, inputs, tokenizer, reading, echo, guard=guard, remove_others=remove_others)
     return folder

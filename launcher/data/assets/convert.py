@@ -18,6 +18,8 @@ from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, ReadOpt
 from launcher.data.assets.publish import (
     MAX_LISTED_FILES,
     STAGING_DIR,
+    ChangeGuard,
+    changed_names,
     copy_tokenizer,
     publish_token_files,
     remove_token_file,
@@ -48,6 +50,7 @@ def build_token_files(
     reading: ReadOptions,
     echo: Echo,
     *,
+    guard: ChangeGuard,
     remove_others: bool = False,
 ) -> None:
     """Tokenize the inputs that are not up to date, then move their token files into ``folder`` with the tokenizer.
@@ -72,8 +75,12 @@ def build_token_files(
     staging.mkdir(exist_ok=True)
     copy_tokenizer(tokenizer, folder)
 
-    if pending := reuse_up_to_date(staging, folder, texts, how, has_default_options=reading == DEFAULT_READ_OPTIONS):
+    pending = reuse_up_to_date(staging, folder, texts, how, has_default_options=reading == DEFAULT_READ_OPTIONS)
+    changed = changed_names(folder, texts, pending, remove_others=remove_others)
+    guard(folder, changed)
+    if pending:
         convert_all(staging, pending, tokenizer, reading, how, echo)
+        guard(folder, changed)  # A run may have started in the meantime.
     publish_token_files(folder, texts, pending, echo, remove_others=remove_others)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from launcher.common import locks
@@ -18,6 +18,22 @@ from launcher.data.tokens import INCOMPLETE_MARKER, is_same_tokenizer
 STAGING_DIR = ".unfinished"
 #: Maximum number of files listed in a message.
 MAX_LISTED_FILES = 5
+
+#: Takes a dataset folder and the names of the token files that would change, and raises UsageError to prevent that.
+ChangeGuard = Callable[[Path, Collection[str]], None]
+
+
+def allow_changes(folder: Path, names: Collection[str]) -> None:
+    """Accept every change. This is the `ChangeGuard` for datasets that no run can be reading."""
+
+
+def changed_names(folder: Path, names: Collection[str], new: Collection[str], *, remove_others: bool) -> set[str]:
+    """Return the names of the token files that `publish_token_files` would add, replace or delete."""
+    staged = {index.stem for index in (folder / STAGING_DIR).glob("*.idx")}
+    changed = {*new, *staged.intersection(names)}
+    if remove_others:
+        changed |= {index.stem for index in folder.glob("*.idx")}.difference(names)
+    return changed
 
 
 @contextlib.contextmanager
@@ -41,7 +57,8 @@ def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
     if has_tokens(folder) and (copy / "tokenizer.json").exists():
         if not is_same_tokenizer(tokenizer / "tokenizer.json", copy / "tokenizer.json"):
             raise UsageError(
-                f"{folder} was built with a different tokenizer; add --tokenizer {copy}, or rename {folder}"
+                f"{folder} was built with a different tokenizer; add --tokenizer {copy}, or import the data under a "
+                "new --name"
             )
         return
 

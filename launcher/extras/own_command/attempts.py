@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from launcher.checkpoints.run_files import is_signature_lost
 from launcher.common.absorbed_errors import absorb
 from launcher.common.events.event_types import (
     OMITTED,
@@ -123,6 +124,9 @@ class CommandAttempt(ScriptAttempt):
         """Return a fatal failure if the run uses torchft and a Python file that the command names has changed."""
         manifest = self._context.manifest
         if not manifest.uses_torchft:
+            return None
+        if is_signature_lost(self._run):
+            log_error(f"warning: {self._run.signature} was deleted, so the command's files are not compared")
             return None
         files = {word: word for word in (manifest.script, *manifest.script_args) if word.endswith(".py")}
         differences = signature.compare_with_run(

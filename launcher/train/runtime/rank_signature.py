@@ -7,16 +7,25 @@ that server still runs this code, whatever has happened to the files since.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import importlib.metadata
+import os
+import re
 import sys
-from collections.abc import Callable
+import sysconfig
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from types import ModuleType
 
+from launcher.checkpoints.run_files import is_signature_lost
+from launcher.common.package_copy import PACKAGE_DIR
 from launcher.common.protocol import signature
 from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.signature import Signature
 from launcher.config.config_type import JobConfig
+from launcher.config.recipes import TITAN4_DIR
+from launcher.run.directory import RunDir
 
 #: The distributions whose versions must be the same in all groups.
 COMPARED_PACKAGES = ("torch", "torchft", "torchft-nightly", "torchtitan")
@@ -26,6 +35,11 @@ COMPARED_SECTIONS = (
 )  # fmt: skip
 #: The part of a signature that depends on the node.
 GPU_PART = "the GPU type"
+#: The directories of the standard library, the kit and torchtitan 0.4, and the names of those with other packages.
+INSTALLED_PREFIXES = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), PACKAGE_DIR, TITAN4_DIR))
+INSTALLED_DIR_NAMES = ("/site-packages/", "/dist-packages/")
+#: Modules that start a process. They depend on the node and on how the process was started.
+STARTUP_MODULES = ("__main__", "__mp_main__", "sitecustomize", "usercustomize")
 
 
 def _package_versions() -> dict[str, str]:
@@ -38,50 +52,79 @@ def _package_versions() -> dict[str, str]:
     return {package: " and ".join(installed) for package, installed in versions.items()}
 
 
-_imported_code = _package_versions()
+_versions = _package_versions()
+_module_hashes: dict[str, str] = {}
 
 
-def note_user_module(name: str) -> None:
-    """Add the module ``name``, which was just imported, and the imported modules of its package to the signature.
+def note_imported_code() -> None:
+    """Hash each imported Python file outside the standard library, the installed packages and the kit, once.
 
-    Modules of the launcher are in the run's copy, and those of torchtitan are covered by its version.
+    Call this after loading the config and after building the model, but not after compiling, which generates modules.
     """
-    package = name.partition(".")[0]
-    if package in ("launcher", "torchtitan"):
-        return
-    paths = {
-        f"module {module_name}": path
-        for module_name, module in [*sys.modules.items()]
-        if module_name.partition(".")[0] == package and (path := getattr(module, "__file__", None))
-    }
-    _imported_code.update(signature.hash_files({part: paths[part] for part in sorted(paths.keys() - _imported_code)}))
+    paths = {}
+    for name, module in sorted(sys.modules.copy().items()):
+        # `getattr` would run the import hooks of lazy modules.
+        path = vars(module).get("__file__") if isinstance(module, ModuleType) else None
+        part = f"module {name}"
+        is_new = part not in _module_hashes and name not in STARTUP_MODULES
+        if is_new and isinstance(path, str) and _is_user_file(path):
+            paths[part] = path
+    _module_hashes.update(signature.hash_files(paths))
+
+
+def _is_user_file(path: str) -> bool:
+    is_installed = path.startswith(INSTALLED_PREFIXES) or any(name in path for name in INSTALLED_DIR_NAMES)
+    return os.path.isabs(path) and path.endswith(".py") and not is_installed
 
 
 def note_version(package: str, version: str) -> None:
     """Add the version of a package that was imported from outside the environment to the signature."""
-    _imported_code.setdefault(package, version)
+    _versions.setdefault(package, version)
+
+
+def _version_signature() -> Signature:
+    """Return the versions of the training packages. A checkout has no hashes in common with an installed package."""
+    return {
+        package: f"{version} from a checkout" if f"module {package}" in _module_hashes else version
+        for package, version in _versions.items()
+    }
 
 
 def code_signature() -> Signature:
     """Return the versions of the training packages and the hashes of the user's modules that this process imported."""
-    return {**_imported_code}
+    return {**_version_signature(), **_module_hashes}
+
+
+def _stable_repr(value: object) -> str:
+    """Return a representation of a config value that depends neither on hash order nor on memory addresses."""
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.repr}
+    if isinstance(value, Mapping):
+        return f"{{{', '.join(sorted(map(_stable_repr, value.items())))}}}"
+    if isinstance(value, set | frozenset):
+        return f"{{{', '.join(sorted(map(_stable_repr, value)))}}}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_stable_repr, value))}]"
+    return re.sub(r" at 0x[0-9a-f]+>", ">", repr(value))
 
 
 def trainer_signature(config: JobConfig, data: int, sums: str, gpu: str, protocol: int) -> Signature:
-    """Return the signature of one of the trainers' ranks.
+    """Return the parts of a trainer's signature that every group has, and whose digest the groups also exchange.
+
+    The user's modules are omitted, because a module may be imported in only some processes.
 
     Args:
-        data: Digest of the training data.
+        data: Digest of the training and validation data.
         sums: The dtype to which gradient sums are rounded.
         gpu: The description of the GPU, or "" on a CPU.
         protocol: Version of the protocol between replica groups.
     """
     return {
-        **code_signature(),
+        **_version_signature(),
         "the kit's protocol": str(protocol),
-        "the training data": signature.hash_value(str(data).encode()),
+        "the training or validation data": signature.hash_value(str(data).encode()),
         **{
-            f"the [{name}] settings": signature.hash_value(repr(getattr(config, name)).encode())
+            f"the [{name}] settings": signature.hash_value(_stable_repr(getattr(config, name)).encode())
             for name in COMPARED_SECTIONS
         },
         "--sums": sums,
@@ -90,7 +133,7 @@ def trainer_signature(config: JobConfig, data: int, sums: str, gpu: str, protoco
 
 
 def require_run_signature(own: Signature, advice: Callable[[str], str], settings: RankSettings) -> None:
-    """Raise RankExit if ``own`` differs from the run's signature, which the run's first rank stores.
+    """Raise RankExit if ``own`` or the user's modules differ from the signature that the run's first rank stores.
 
     A group that differs only in its GPUs moves to another node. Any other difference is fatal.
 
@@ -99,9 +142,12 @@ def require_run_signature(own: Signature, advice: Callable[[str], str], settings
     """
     if not settings.signature_file:
         return
-    differences = signature.compare_with_run(
-        Path(settings.signature_file), own, replica=settings.replica, num_groups=settings.num_groups
-    )
+    record = Path(settings.signature_file)
+    if is_signature_lost(RunDir(record.parent.parent)):
+        print(f"warning: {record} was deleted, so this group's modules are not compared with the run's", flush=True)
+        return
+    own = {**own, **_module_hashes}
+    differences = signature.compare_with_run(record, own, replica=settings.replica, num_groups=settings.num_groups)
     if differences.keys() == {GPU_PART}:
         problem = f"{differences[GPU_PART]} differs from the run's; request one type with --gpu-type or --constraint"
         raise RankExit(format_reason(Cause.UNFIT_NODE, problem), Cause.UNFIT_NODE)

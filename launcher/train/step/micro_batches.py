@@ -4,28 +4,25 @@ from __future__ import annotations
 
 import hashlib
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import Future
+from functools import partial
 from itertools import pairwise
 
 import torch
 
 from launcher.checkpoints.on_disk import FORMAT_3_MARK
+from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.signature import describe_differences, resume_advice
 from launcher.config.config_type import JobConfig
 from launcher.data import mix
 from launcher.data.batch_schedule import FIXED, BatchSchedule
 from launcher.data.batches import count_micro_batches
 from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset
-from launcher.data.tokens import TokenFileInfo, token_files
+from launcher.run.manifest import Manifest
 from launcher.train.models.replica_model import ReplicaModel
-from launcher.train.quorum.collectives import broadcast_from_rank_0
-
-#: How long to retry failed reads. It must be below 300 s, when the other ranks of the group time out.
-READ_TIMEOUT_SECONDS = 240.0
-#: Interval between retries of a failed read.
-RETRY_INTERVAL_SECONDS = 5.0
+from launcher.train.step.token_reader import TokenReader
 
 
 class MicroBatchLoader:
@@ -35,7 +32,7 @@ class MicroBatchLoader:
     the micro-batches in this group's fixed share of the step.
     """
 
-    def __init__(self, config: JobConfig, model: ReplicaModel) -> None:
+    def __init__(self, config: JobConfig, model: ReplicaModel, reader: TokenReader) -> None:
         """Find the token files and build the dataset. All ranks of the group must call this.
 
         With LocalSGD and DiLoCo, the loader reads only this group's share of each step.
@@ -45,6 +42,7 @@ class MicroBatchLoader:
         """The paths of the token files, for use in messages."""
 
         self._model = model
+        self._reader = reader
         self.local_batch_size = training.local_batch_size
         """Number of samples that this rank reads per micro-batch."""
         self._micro_batches_per_step = count_micro_batches(
@@ -64,10 +62,12 @@ class MicroBatchLoader:
         """Number of tokens in `count` micro-batches."""
 
         self.phase = Phase.from_config(config, samples)
-        self._samples = MixedDataset(self.phase, find_token_files)
-        self.digest = self._samples.digest
-        """Digest that identifies the data of all steps."""
-        self.checkpoint_digest = self.digest if training.batch_schedule == FIXED else self.digest | FORMAT_3_MARK
+        self._samples = MixedDataset(self.phase, reader.find_files)
+        self.phase_digest = self._samples.digest
+        """The `Phase.digest`, which covers the data settings and the files' names and lengths."""
+        self.checkpoint_digest = self.phase_digest
+        if training.batch_schedule != FIXED:
+            self.checkpoint_digest |= FORMAT_3_MARK
         self.schedule = BatchSchedule(self._micro_batches_per_step)
         """The sizes of this run's steps, up to the current one. `launcher.train.step.step_sizes` replaces it."""
         self._micro_batch_samples = self.local_batch_size * model.dp_size
@@ -76,6 +76,22 @@ class MicroBatchLoader:
         """True if micro-batches are pinned, so that the GPU can copy them asynchronously."""
         self._prefetched: dict[int, Future[torch.Tensor]] = {}
         """The micro-batch being prefetched, keyed by its first sample."""
+
+    @property
+    def digest(self) -> int:
+        """A digest of the phase and of the contents of all training and validation sets that this rank has opened."""
+        return repr_digest(self.phase_digest, [dataset.fingerprint for dataset in self._reader.datasets.values()])
+
+    def require_recorded_data(self, manifest: Manifest) -> None:
+        """Raise `RankExit` if the contents of a training dataset differ from those with which the run started."""
+        changed = {}
+        for part, recorded in zip(self.phase.entries, manifest.datasets, strict=False):
+            fingerprint = recorded.get("fingerprint")
+            if fingerprint and fingerprint != self._reader.datasets[part.path].fingerprint:
+                changed[part.path] = f"the training data in {part.path}"
+        if changed:
+            advice = resume_advice(manifest.run, flags="--training.allow_changed_data")
+            raise RankExit(f"error: {describe_differences(changed, advice)}", Cause.MISMATCH)
 
     def size(self, step: int) -> int:
         """Return how many of this loader's `count` micro-batches ``step`` has."""
@@ -109,7 +125,10 @@ class MicroBatchLoader:
     def take(self, step: int, number: int) -> torch.Tensor:
         """Return a micro-batch, waiting for its prefetch or else reading it, and pin it if training on a GPU."""
         prefetched = self._prefetched.get(self._first_sample(step, number))
-        samples = prefetched.result() if prefetched else self.read(step, number)
+        if prefetched is None or isinstance(prefetched.exception(), OSError):
+            samples = self.read(step, number)
+        else:
+            samples = prefetched.result()
         return samples.pin_memory() if self._is_pinned else samples
 
     def _start_prefetch(self, first: int) -> Future[torch.Tensor]:
@@ -119,7 +138,7 @@ class MicroBatchLoader:
         def read() -> None:
             """Read the micro-batch, and store the samples or the error in the future."""
             try:
-                samples.set_result(self._read_from(first))
+                samples.set_result(torch.from_numpy(self._samples.batch(first, self.local_batch_size)))
             except BaseException as error:
                 samples.set_exception(error)
 
@@ -128,23 +147,9 @@ class MicroBatchLoader:
         return samples
 
     def read(self, step: int, number: int) -> torch.Tensor:
-        """Read this rank's samples of micro-batch ``number`` of ``step``."""
-        return self._read_from(self._first_sample(step, number))
-
-    def _read_from(self, first: int) -> torch.Tensor:
-        """Read a local batch that starts at sample ``first``, retrying I/O errors for up to `READ_TIMEOUT_SECONDS`.
-
-        Without retries, an outage of the shared file system would crash all replica groups at once.
-        """
-        deadline = time.monotonic() + READ_TIMEOUT_SECONDS
-        while True:
-            try:
-                return torch.from_numpy(self._samples.batch(first, self.local_batch_size))
-            except OSError as error:
-                if time.monotonic() > deadline:
-                    raise
-                print(f"could not read the training data ({error}); retrying", flush=True)
-                time.sleep(RETRY_INTERVAL_SECONDS)
+        """Read this rank's samples of micro-batch ``number`` of ``step``, with the retries of `TokenReader.read`."""
+        read_samples = partial(self._samples.batch, self._first_sample(step, number), self.local_batch_size)
+        return self._reader.read(read_samples, self.local_batch_size, self.phase.seq_len)
 
     def describe_samples(self, step: int) -> str:
         """Return a message with the positions of a step's samples in the training order and the token file paths."""
@@ -154,26 +159,6 @@ class MicroBatchLoader:
     def dummy_batch(self) -> torch.Tensor:
         """Return a micro-batch of zeros with the shape of a real one."""
         return torch.zeros(self.local_batch_size, self._model.config.training.seq_len + 1, dtype=torch.int64)
-
-
-def find_token_files(path: str) -> list[TokenFileInfo]:
-    """Return the token files at ``path`` on every rank, or raise ValueError if they are missing or corrupt.
-
-    All ranks of the group must call this. Rank 0 lists the files and broadcasts the result or the error, because there
-    can be 50,000 files and all ranks start at the same time.
-    """
-
-    def find() -> list[TokenFileInfo] | ValueError:
-        """Return the token files, or return the ValueError so that it can be broadcast."""
-        try:
-            return token_files(path)
-        except ValueError as error:
-            return error
-
-    files = broadcast_from_rank_0(find)
-    if isinstance(files, ValueError):
-        raise files
-    return files
 
 
 def repr_digest(*values: object) -> int:

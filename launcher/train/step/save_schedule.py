@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -27,6 +29,8 @@ EXIT_SAVE_WAIT_SECONDS = 10.0
 #: How long the last group waits for its checkpoint before it leaves the quorum. A group that restarts in the meantime
 #: waits for it and then resumes from that checkpoint. The guardian treats the wait as a hang after 30 minutes.
 LAST_GROUP_TIMEOUT_SECONDS = 1200.0
+#: Interval between listings while a group waits for the checkpoint of another group.
+POLL_INTERVAL_SECONDS = 2.0
 
 
 class CheckpointSchedule:
@@ -89,9 +93,9 @@ class CheckpointSchedule:
             return 0
 
         path, step, data = checkpoint
-        is_accepted = latest is None and self._batches.phase.start.accepts(step, self._batches.digest)
+        is_accepted = latest is None and self._batches.phase.start.accepts(step, self._batches.phase_digest)
         # Only the submission can account for the smaller steps of another run.
-        expected = self._batches.checkpoint_digest if latest else self._batches.digest
+        expected = self._batches.checkpoint_digest if latest else self._batches.phase_digest
         # torchtitan's checkpoints have no data digest, which reads as 0.
         if not (is_weights_only or is_accepted or data in (0, expected)):
             sys.exit(
@@ -176,6 +180,23 @@ class CheckpointSchedule:
         print(f"saving step {step}, the last one before the non-finite gradient", flush=True)
         self._checkpointer.keep_all()
         self.save(step, is_last=True)
+
+    def wait_for_other_group(self, step: int) -> bool:
+        """Wait for a checkpoint of at least ``step``, and return False after `LAST_GROUP_TIMEOUT_SECONDS` without one.
+
+        All ranks must call this.
+        """
+        deadline = time.monotonic() + LAST_GROUP_TIMEOUT_SECONDS
+        with self._recorder.busy("checkpoint"):
+            while self._checkpointer is not None:
+                latest = 0
+                with contextlib.suppress(OSError):
+                    latest = self.latest_step() if self._recorder.rank == 0 else 0
+                latest, is_overdue = max_over_ranks(latest, time.monotonic() > deadline)
+                if latest >= step or is_overdue:
+                    return latest >= step
+                time.sleep(POLL_INTERVAL_SECONDS)
+        return False
 
     def wait(self, seconds: float) -> None:
         """Wait up to ``seconds`` for any running save, or longer for a permanent one, and mark the rank as busy."""

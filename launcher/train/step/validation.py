@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -20,7 +21,7 @@ from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.quorum.collectives import StepFailedError, sum_over_groups
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.recorder import Recorder
-from launcher.train.step.micro_batches import find_token_files
+from launcher.train.step.token_reader import TokenReader
 
 #: Losses are summed as integers, in units of 2**-40.
 LOSS_SCALE = 2.0**40
@@ -32,8 +33,23 @@ REDUCE_EVERY_MICRO_BATCHES = 8
 class Validator:
     """Computes and reports validation losses collectively, dividing the work among all ranks of all replica groups."""
 
-    def __init__(self, config: JobConfig, model: ReplicaModel, recorder: Recorder, metrics: MetricLoggers) -> None:
-        """Open the validation sets if validation is enabled. All ranks of the group must call this."""
+    def __init__(
+        self,
+        config: JobConfig,
+        model: ReplicaModel,
+        recorder: Recorder,
+        metrics: MetricLoggers,
+        reader: TokenReader,
+        *,
+        spreads_samples: bool = True,
+    ) -> None:
+        """Open the validation sets if validation is enabled. All ranks of the group must call this.
+
+        Args:
+            spreads_samples: Whether ``validation.steps`` selects evenly spaced samples instead of a set's first ones.
+        """
+        self._reader = reader
+        self._spreads_samples = spreads_samples
         self._config = settings = config.validation
         self._model = model
         self._recorder = recorder
@@ -43,7 +59,9 @@ class Validator:
         self._sets: Mapping[str, TokenDataset] = {}
         if settings.enable:
             sets = mix.parse_validation_sets(settings.dataset, settings.dataset_path)
-            self._sets = {part.name: TokenDataset(part.path, settings.seq_len, None, find_token_files) for part in sets}
+            self._sets = {
+                part.name: TokenDataset(part.path, settings.seq_len, None, reader.find_files) for part in sets
+            }
         self._batch_size = settings.local_batch_size * model.dp_size
         """Number of samples per micro-batch, across all ranks."""
 
@@ -99,6 +117,9 @@ class Validator:
                 if not is_last:
                     raise
                 totals = self._evaluate_in_group(work)
+                if failure := self._reader.gather_failure():
+                    print(f"warning: skipping the validation after step {step}: {failure}", flush=True)
+                    return
 
         if step > self._reported_step:
             self._reported_step = step
@@ -115,6 +136,7 @@ class Validator:
         for first in range(0, len(work), groups * REDUCE_EVERY_MICRO_BATCHES):
             share = work[first : first + groups * REDUCE_EVERY_MICRO_BATCHES][manager.participating_rank() :: groups]
             losses = self._evaluate_in_group(share)
+            self._reader.fail_step(manager)
             sum_over_groups(manager, losses)
             totals += losses
         return totals
@@ -147,9 +169,16 @@ class Validator:
         rows = self._config.local_batch_size
         first = number * self._batch_size + self._model.dp_rank * rows
         count = min(rows, max(0, len(samples) - first))  # Count each sample only once.
+        evaluated = min(len(samples), self._num_micro_batches(samples) * self._batch_size)
+        span = len(samples) if self._spreads_samples else evaluated
         # A rank with no samples left evaluates one anyway and discards the loss, because its group waits for it.
-        loss = self._model.evaluate(torch.from_numpy(samples.batch(first, count or 1))) * bool(count)
-        tokens = min(len(samples), self._num_micro_batches(samples) * self._batch_size) * self._config.seq_len
+        positions = [index * span // evaluated for index in range(first, first + max(1, count))]
+
+        def read_samples() -> np.ndarray:
+            return np.concatenate([samples.batch(position, 1) for position in positions])
+
+        loss = self._model.evaluate(self._reader.read(read_samples, len(positions), self._config.seq_len)) * bool(count)
+        tokens = evaluated * self._config.seq_len
         return (loss.double() / tokens * LOSS_SCALE).to(torch.int64)
 
     def _report(self, step: int, totals: Mapping[str, int]) -> None:

@@ -7,11 +7,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from launcher.run.directory import RunDir
 from tests.support.data_files import write_tokens
 from tests.support.quorum import FakeManager
+from tests.support.runs import MANIFEST
 from tests.support.short_training import flushing_recorder
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
@@ -48,7 +51,11 @@ def make_validator(trainer: Make, tmp_path: Path) -> Callable[[], Any]:
 
     def make() -> Any:
         return Validator(
-            instance._config, instance._model, flushing_recorder(tmp_path / "validation.jsonl"), instance._metrics
+            instance._config,
+            instance._model,
+            flushing_recorder(tmp_path / "validation.jsonl"),
+            instance._metrics,
+            instance._reader,
         )
 
     return make
@@ -155,3 +162,19 @@ def test_first_validation_does_not_recompile_model(trainer: Make, tmp_path: Path
 
     instance._validation.run_if_due(Groups([], 0, 1), 2)
     assert counters["stats"]["unique_graphs"] == compiled
+
+
+@pytest.mark.parametrize(
+    ("recorded", "starts"), [({"spreads_validation": True}, [0, 400, 800, 1200]), ({}, [0, 16, 32, 48])]
+)
+def test_limited_validation_samples_whole_set_unless_run_began_with_its_start(
+    trainer: Make, tmp_path: Path, recorded: dict[str, bool], starts: list[int]
+) -> None:
+    write_tokens(tmp_path / "a" / "tokens", range(1601))
+    RunDir(tmp_path / "run").create(replace(MANIFEST, recorded=recorded))
+    sizes = ("--validation.seq_len=16", "--validation.local_batch_size=2", "--validation.steps=2")
+    instance = trainer("--validation.enable", f"--validation.dataset={tmp_path}/a", "--validation.freq=2", *sizes)
+
+    with patch.object(instance._model, "evaluate", wraps=instance._model.evaluate) as evaluate:
+        instance._validation.run_if_due(Groups([], 0, 1), 2)
+    assert [int(sample[0]) for call in evaluate.call_args_list for sample in call.args[0]] == starts

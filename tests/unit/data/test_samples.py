@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -110,3 +111,18 @@ def test_dataset_digest_is_computed_the_same_way_as_in_released_versions(dataset
     assert mix.digest({"./outputs/assets/a": [("a.bin", 31)], "./outputs/assets/c": [("c.bin", 71)]}) == digest(
         "(([(('a', '1/4'), [('a.bin', 31)]), (('c', '3/4'), [('c.bin', 71)])], 10, [12, 0]), 4, 8, 42)"
     )
+
+
+def test_changed_file_is_unavailable_until_identical_copy_replaces_it(tmp_path: Path) -> None:
+    write_tokens(tmp_path / "a", range(50))
+    file = tmp_path / "a.bin"
+    os.utime(file, (1, 1))
+    content = file.read_bytes()
+    samples = TokenDataset(str(tmp_path), 4, None)
+
+    for changed in b"", content[:20], content + content, content[50:] + content[:50]:
+        file.write_bytes(changed)
+        with pytest.raises(OSError, match=f"{file} has changed"):
+            samples.batch(0, 1)
+    file.write_bytes(content)
+    assert samples.batch(0, 1).tolist() == [[0, 1, 2, 3, 4]]

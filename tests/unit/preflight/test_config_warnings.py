@@ -20,3 +20,8 @@ def test_suspicious_warmup_and_gradient_clipping_values_produce_warnings() -> No
         "the schedule continues beyond this run"
     )
     assert "not clipped" in warnings_for("--lr_scheduler.warmup_steps=10", "--training.max_norm=inf")
+
+
+def test_bfloat16_weights_produce_warning() -> None:
+    (warning,) = find_suspicious_values(parse_job_config(CONFIG, ["--training.dtype=bfloat16"]))
+    assert "small updates are rounded away" in warning

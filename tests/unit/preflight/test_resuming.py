@@ -20,6 +20,7 @@ from launcher.jobs.run_checkpoints import export_checkpoint, locate_checkpoint
 from launcher.jobs.submit import pin_initial_checkpoint
 from launcher.preflight import saved_run
 from launcher.preflight.resuming.data_summary import format_epochs
+from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.run.directory import Outputs
 from tests.support import resumes
 from tests.support.data_files import write_tokens
@@ -445,3 +446,22 @@ def test_resume_pins_initial_checkpoint_against_deletion_or_warns_if_checkpoint_
 
     pin_initial_checkpoint(resolve_run_settings({}, {}, "", run.name))
     assert (run.run.checkpoints / "step-20" / on_disk.PIN_MARKER).exists()
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_resumed_runs_keep_their_validation_samples(is_released: bool) -> None:
+    validation = ("--validation.enable", "--validation.dataset=b")
+    second = submit(resume=submit_and_save(*validation, is_released=is_released).name)
+    checkpoint = second.save(30)
+    assert submit(resume=second.name).run.manifest().recorded["spreads_validation"] is not is_released
+    assert submit(*validation, weights=checkpoint).run.manifest().recorded["spreads_validation"]
+
+
+def test_resume_names_module_that_changed_since_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    code = {"module my_flavors": "sha256:1"}
+    monkeypatch.setattr("launcher.train.runtime.rank_signature._module_hashes", code)
+    monkeypatch.setattr("launcher.preflight.checks.run_model_check", lambda *_: ModelCheckResult(code=code))
+    first = submit_and_save()
+    assert "my_flavors" not in submit(resume=first.name).text
+    code["module my_flavors"] = "sha256:2"
+    assert "was saved: module my_flavors" in submit(resume=first.name).text

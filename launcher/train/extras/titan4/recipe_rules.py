@@ -13,6 +13,8 @@ from torchtitan.tools.utils import get_peak_flops
 
 from launcher.checkpoints.hf_model import has_safetensors
 from launcher.common.protocol.rank_settings import RankSettings
+from launcher.data.document_masks import document_mask_warnings
+from launcher.data.mix import boundary_token_ids
 from launcher.train.extras.titan4 import hf_weights
 from launcher.train.extras.titan4.recipe_model import TitanModel
 from launcher.train.extras.titan4.recipe_settings import load_config
@@ -39,12 +41,17 @@ def check_model(flags: Sequence[str], settings: RankSettings, *, gpu: str) -> di
     shapes = model.weight_shapes()
     if getattr(config.recipe.model, "enable_weight_tying", False):  # A model without weights may not be tied yet.
         shapes.pop("lm_head.weight", None)
-    ignored = ", ".join(config.ignored)
+    notes = []
+    if ignored := ", ".join(config.ignored):
+        notes.append(f"these recipe fields are ignored in favor of the run settings: {ignored}")
+    _, end_token = boundary_token_ids(config.training.dataset, config.training.dataset_path) or (None, None)
+    if end_token is not None:  # A recipe's documents are delimited only by a recorded end token.
+        notes += document_mask_warnings(config)
     return {
         "problems": [problem] if problem else [],
         "vocabulary": config.recipe.model.vocab_size,
         "parameters": model.num_parameters,
         "tensors": shapes,
         "speed": TYPICAL_MFU * get_peak_flops(gpu.upper()) / model.flops_per_token if gpu else 0.0,
-        "note": f"these recipe fields are ignored in favor of the run settings: {ignored}" if ignored else "",
+        "note": "\n".join(notes),
     }

@@ -27,7 +27,7 @@ from launcher.config.config_type import JobConfig
 from launcher.config.recipes import titan4_version
 from launcher.train.extras.titan4 import fields
 from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
-from launcher.train.runtime.rank_signature import note_user_module, note_version
+from launcher.train.runtime.rank_signature import note_imported_code, note_version
 
 #: The ``sys.path`` entry that contains torchtitan 0.4.
 TORCHTITAN_DIR = str(Path(torchtitan.__file__).parents[1])
@@ -63,6 +63,7 @@ def load_config(flags: Sequence[str]) -> Any:
 
         cpu_fallbacks.patch_for_cpu(recipe)
     config.recipe = recipe
+    note_imported_code()
     return config
 
 
@@ -108,7 +109,6 @@ def _load_recipe(name: str, seq_len: int) -> Any:
             f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
         ) from None
 
-    note_user_module(module_name)
     note_version("torchtitan for recipes", titan4_version())
     recipe_fn = getattr(module, function_name, None)
     if not callable(recipe_fn):

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import importlib
 import sys
+from dataclasses import make_dataclass
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from launcher.common.events.event_types import CommitEvent
+from launcher.common.events.launcher_log import record_event
 from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.common.protocol.rank_settings import RankSettings, rank_variables
 from launcher.common.protocol.signature import hash_value, resume_advice
+from launcher.run.directory import RunDir
 from launcher.train.runtime import rank_signature
 from launcher.train.runtime.rank_signature import GPU_PART, require_run_signature
 
@@ -46,24 +52,55 @@ def test_release_and_nightly_build_of_torchft_are_the_same_part(
     assert rank_signature._package_versions() == {"torchft": "7"}
 
 
-def test_signature_has_the_imported_modules_of_the_users_package_as_they_were_at_import(
+def test_signature_has_every_imported_file_of_the_user_as_it_was_at_import(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    package = tmp_path / "signed_model"
-    package.mkdir()
-    sources = {"__init__": "from signed_model import layers", "layers": "size = 1", "unused": ""}
+    sources = {"signed_model": "import signed_helper, json, numpy", "signed_helper": "size = 1", "signed_unused": ""}
     for name, text in sources.items():
-        (package / f"{name}.py").write_text(text)
+        (tmp_path / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(rank_signature, "_imported_code", {})
+    monkeypatch.setattr(rank_signature, "_module_hashes", {})
+    monkeypatch.setattr(rank_signature, "_versions", {"signed_model": "1", "numpy": "2"})
     importlib.import_module("signed_model")
 
-    rank_signature.note_user_module("signed_model")
-    (package / "layers.py").write_text("size = 2")
-    rank_signature.note_user_module("signed_model")
+    rank_signature.note_imported_code()
+    (tmp_path / "signed_helper.py").write_text("size = 2")
+    rank_signature.note_imported_code()
 
-    del sys.modules["signed_model"], sys.modules["signed_model.layers"]
-    assert rank_signature.code_signature() == {
-        "module signed_model": hash_value(sources["__init__"].encode()),
-        "module signed_model.layers": hash_value(b"size = 1"),
-    }
+    del sys.modules["signed_model"], sys.modules["signed_helper"]
+    code = rank_signature.code_signature()
+    assert code["module signed_helper"] == hash_value(b"size = 1")
+    assert (code["signed_model"], code["numpy"]) == ("1 from a checkout", "2")
+    assert not {"module signed_unused", "module json", "module numpy", "module launcher"} & code.keys()
+
+
+def test_import_order_extra_imports_and_set_order_reject_no_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = RankSettings(signature_file=str(tmp_path / "s.json"), num_groups=2)
+    section = make_dataclass("Section", ["layers", "function"])
+
+    def join(modules: dict[str, str], layers: set[int]) -> str:
+        monkeypatch.setattr(rank_signature, "_module_hashes", modules)
+        config: Any = SimpleNamespace(**dict.fromkeys(rank_signature.COMPARED_SECTIONS, section([layers], lambda: 0)))
+        own = rank_signature.trainer_signature(config, 0, "", "", 1)
+        require_run_signature(own, resume_advice, settings)
+        return repr(own)
+
+    assert repr({0, 8}) != repr({8, 0})
+    first = join({"module a": "1", "module b": "2"}, {0, 8})
+    assert join({"module b": "2", "module lazy": "3", "module a": "1"}, {8, 0}) == first
+    with pytest.raises(RankExit, match="module b"):
+        join({"module b": "edited"}, {0, 8})
+    with pytest.raises(RankExit, match="settings"):
+        join({}, {0, 9})
+
+
+def test_purged_signature_of_trained_run_is_not_recorded_again(tmp_path: Path) -> None:
+    run = RunDir(tmp_path)
+    run.groups.mkdir()
+    record_event(run.events(1), CommitEvent(step=0, quorum_id=1, committed=True), replica=1)
+    settings = RankSettings(signature_file=str(run.signature), num_groups=2)
+    for version in "changed", "original":
+        require_run_signature({"torch": version}, resume_advice, settings)
+    assert not run.signature.exists()

@@ -1,0 +1,46 @@
+"""`launcher assets` changes no token file that an active run reads."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from launcher.common.errors import UsageError
+from launcher.common.locks import acquire_lock
+from launcher.data.assets.command import import_text
+from launcher.data.assets.tokenizer_training import train_tokenizer
+from launcher.jobs.dataset_readers import require_no_reader
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
+from tests.support import resumes
+
+
+def test_import_is_rejected_only_while_it_would_change_data_of_active_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resumes.set_up(tmp_path, monkeypatch)
+    outputs, text = Path("outputs"), Path("rain.txt")
+    text.write_text(" ".join(f"{number} mm of rain" for number in range(99)))
+    train_tokenizer([text.read_text()], 300, Path("tokenizer"))
+    guard = partial(require_no_reader, Outputs(outputs), Slurm(), print)
+    import_rain = partial(import_text, outputs, "rain", [text], Path("tokenizer"), print, guard=guard)
+    folder = import_rain()
+    run = resumes.submit(
+        "--training.dataset=rain", "--validation.enable", "--validation.dataset=outputs/assets/b/part0.bin"
+    ).run
+
+    with acquire_lock(run.local_lock):
+        import_rain()  # Nothing changes.
+        guard(outputs / "assets/b", ["part1"])
+        with pytest.raises(UsageError, match=run.name):
+            guard(outputs / "assets/b", ["part0"])
+        text.write_text("no rain")
+        with pytest.raises(UsageError, match=f"in use by {run.name}.*new --name"):
+            import_rain()
+        folder.rename("renamed")
+        with pytest.raises(UsageError, match=run.name):
+            import_rain()
+        assert not folder.exists()
+    guard(folder, ["rain"])
