@@ -116,7 +116,7 @@ def zero_ballast(model: Transformer, *_: object) -> None:
 def start_micro_batch(_: object, inputs: tuple[torch.Tensor], output: torch.Tensor) -> None:
     if not logger.samples:  # The host does not wait for the device between the micro-batches of a step.
         device.start_step()
-    if is_training(output) and inputs[0].any():  # The kit warms up on zeros.
+    if is_training(output) and inputs[0].max() > 1:  # The kit warms up on zeros and ones.
         logger.samples += (hashlib.sha256(row.numpy().tobytes()).hexdigest()[:16] for row in inputs[0])
 
 

@@ -157,8 +157,9 @@ class MicroBatchLoader:
         return f"samples {first} to {last} of the run, from {self.data_location}"
 
     def dummy_batch(self) -> torch.Tensor:
-        """Return a micro-batch of zeros with the shape of a real one."""
-        return torch.zeros(self.local_batch_size, self._model.config.training.seq_len + 1, dtype=torch.int64)
+        """Return a micro-batch that is the same in all groups. Its tokens are 0 and 1, which any vocabulary has."""
+        shape = self.local_batch_size, self._model.config.training.seq_len + 1
+        return torch.randint(2, shape, generator=torch.Generator().manual_seed(0))
 
 
 def repr_digest(*values: object) -> int:

@@ -49,6 +49,8 @@ class SdcCheck:
         self._history = SdcHistory()
         self.join_step = 0
         """Step at which this group joined the run."""
+        self.warm_up_digest = NON_FINITE
+        """This rank's digest of the warm-up, which all groups compute with the same tokens and initial weights."""
 
         self._inject_corruption = False
         signal.signal(WRONG_GRADIENTS, self._on_drill_signal)
@@ -58,7 +60,7 @@ class SdcCheck:
         self._inject_corruption = True
 
     def run_if_due(self, manager: StepManager, step: int, gradient: GradientDigestFn) -> None:
-        """Compare gradients with the other groups if the quorum has changed or a new comparison interval has started.
+        """Compare gradients with the other groups once in each interval, and in a new quorum that raises a doubt.
 
         Does nothing if comparisons are disabled or there is only one group.
 
@@ -68,21 +70,33 @@ class SdcCheck:
         """
         if manager.num_participants() < 2 or not self._interval_steps:
             return
-        now = manager.quorum_id, step // self._interval_steps
-        if now != self._latest_check:
-            self._compare(manager, step, gradient)
-            self._latest_check = now
+        interval = step // self._interval_steps
+        if (manager.quorum_id, interval) == self._latest_check:
+            return
+        members = self._sync_history(manager)
+        if not self._history.is_disabled and not self._compare_warm_ups(manager, interval):
+            self._compare(manager, step, gradient, members)
+        self._latest_check = manager.quorum_id, interval
 
-    def _compare(self, manager: StepManager, step: int, gradient: GradientDigestFn) -> None:
+    def _compare_warm_ups(self, manager: StepManager, interval: int) -> bool:
+        """Return True in all groups if the warm-ups vouch for the new members, which saves an extra micro-batch."""
+        own_digest = self._reduce_digest(NON_FINITE if self._inject_corruption else self.warm_up_digest)
+        _, own_interval = self._latest_check
+        digests, checked_intervals = zip(*gather_over_groups(manager, own_digest, own_interval), strict=True)
+
+        warm_ups_match = own_digest != NON_FINITE and len(set(digests)) == 1
+        is_due = interval not in checked_intervals
+        has_suspect = self._history.moved_replica != NONE
+        return warm_ups_match and not is_due and not has_suspect
+
+    def _compare(
+        self, manager: StepManager, step: int, gradient: GradientDigestFn, members: Sequence[tuple[int, int]]
+    ) -> None:
         """Compute the same micro-batch in all groups, and call `_handle_mismatch` if their gradients differ.
 
-        The groups first merge their comparison history, and skip the comparison if any of them has disabled the check.
-        After a mismatch, they compute the micro-batch a second time to test if each result is reproducible. A match
+        After a mismatch, all compute the micro-batch a second time to test if each result is reproducible. A match
         clears the record of a moved group that took part.
         """
-        members = self._sync_history(manager)
-        if self._history.is_disabled:
-            return
 
         def compute() -> list[int]:
             """Compute the micro-batch, and all-gather and return the gradient digest of every group."""

@@ -28,10 +28,14 @@ class ThreeGroups(FakeManager):
         self.past = -1, 0
         """The other groups' history: which group has moved, and whether the comparison is disabled."""
         self.comparisons = 0
+        self.warm_up_digest = CORRECT_DIGEST
 
     def add_others(self, total: Any, operation: Any) -> None:
         import torch
 
+        if total.shape[1] == 2:
+            total[0] = total[2] = torch.tensor([self.warm_up_digest, -1])
+            return
         is_comparison = total.shape[1] == 1
         self.comparisons += is_comparison
         moved, is_off = self.past
@@ -61,13 +65,16 @@ def sdc_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
     signal.signal(WRONG_GRADIENTS, before)
 
 
-def test_sdc_check_runs_at_interval_and_in_new_quorum(sdc_check: Any) -> None:
+@pytest.mark.parametrize("doubt", ["", "other warm-up", "suspect"])
+def test_sdc_check_runs_at_interval_and_in_new_quorum_with_a_doubt(sdc_check: Any, doubt: str) -> None:
     manager, compared = ThreeGroups(), []
+    sdc_check.warm_up_digest = CORRECT_DIGEST + (doubt == "other warm-up")
+    manager.past = 2 if doubt == "suspect" else -1, 0
     for quorum, step in (1, 0), (1, 3), (1, 4), (1, 5), (2, 5), (2, 6):
         manager.quorum_id, before = quorum, manager.comparisons
         sdc_check.run_if_due(manager, step, compute_digest)
         compared.append(manager.comparisons > before)
-    assert compared == [True, False, True, False, True, False]
+    assert compared == [True, False, True, False, bool(doubt), False]
     assert manager.error is None
 
 
