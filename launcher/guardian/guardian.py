@@ -22,7 +22,7 @@ from launcher.common.events.event_types import OMITTED, ActionEvent, AfterCheckp
 from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo, background_thread
 from launcher.guardian.guardian_rules import required_actions
-from launcher.guardian.replacements import healthy_peer
+from launcher.guardian.replacements import failed_probes, healthy_peer
 from launcher.guardian.retries import RetryTable
 from launcher.guardian.slurm_actions import SUBMISSIONS, ActionBatch, SlurmActions
 from launcher.monitor.diagnosis import bad_nodes
@@ -195,9 +195,9 @@ class Guardian:
     def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
         """Ping the launchers of the groups in ``probes``, and return the probes that failed.
 
-        A probe fails if its launcher does not respond or cannot reach the lighthouse. A healthy peer is pinged too. If
-        it fails as well, the shared file system or the lighthouse's host is presumed to be at fault, and the result is
-        empty.
+        A probe fails if its launcher does not respond, cannot reach the lighthouse, or names a silent node of its
+        group. A healthy peer is pinged too. If it fails as well, the shared file system or the lighthouse's host is
+        presumed to be at fault, and the result is empty.
 
         The result is also empty, and nothing is sent, if there is no healthy peer or if pings with an empty result were
         sent within the retry interval.
@@ -210,8 +210,7 @@ class Guardian:
             replies = mailbox.query_groups(
                 self._run, {"do": "ping"}, [peer, *(each.replica for each in probes)], PROBE_TIMEOUT_SECONDS
             )
-        reachable = {replica for replica, reply in replies.items() if reply is not False}
-        unreachable = [each for each in probes if each.replica not in reachable] if peer in reachable else []
+        unreachable = failed_probes(probes, replies) if replies.get(peer, False) is not False else []
         self._next_probe_at = 0.0 if unreachable else time.time() + ACTIONS["probe"].retry_seconds
         return unreachable
 

@@ -3,7 +3,8 @@
 Slurm keeps a task on an unreachable node until ``SlurmdTimeout`` expires, and does not restart a requeued task while it
 is ``COMPLETING``. The guardian avoids both delays in these steps:
 
-1. ``probe``: if a group has dropped out of the quorum without reporting why, ping its launcher.
+1. ``probe``: if a group has dropped out of the quorum without reporting why, ping its launcher, which pings the
+   group's other nodes.
 2. ``submit``: record the request, and submit a second task. The old task stays, so a rejection costs nothing.
 3. ``replace``: report the new task once the submission is confirmed or Slurm lists the task.
 4. ``cancel``: once one of the two tasks runs the group, cancel the other. A task that is just starting is requeued
@@ -26,7 +27,7 @@ Each decision depends only on the snapshot, so a guardian can die between any tw
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from launcher.guardian.group_tasks import GroupTasks
 from launcher.guardian.retries import RetryTable
@@ -63,8 +64,8 @@ def stuck_reason(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> str:
     if task.is_held_by_user or not task.node:
         return ""
     group, host = tasks.group, first_host(task.node)
-    if host == group.host and _has_failed_probe(group) and (task.state == "COMPLETING" or _is_silent(snapshot, tasks)):
-        return f"{host} is unreachable"
+    if _is_on_probed_node(group, task) and (task.state == "COMPLETING" or _is_silent(snapshot, tasks)):
+        return f"{group.latest_attempt.silent_node} is unreachable"
 
     seconds = snapshot.now - task.state_since
     node = snapshot.slurm.nodes.get(host)
@@ -74,6 +75,28 @@ def stuck_reason(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> str:
     if task.state == "COMPLETING" and seconds > STUCK_TASK_TIMEOUT_SECONDS:
         return f"its task is still COMPLETING on {task.node} after {seconds:.0f} s"
     return ""
+
+
+def blocked_node(group: GroupStatus, task: Job) -> str:
+    """Return the node on which a stuck task is stuck."""
+    return group.latest_attempt.silent_node if _is_on_probed_node(group, task) else first_host(task.node)
+
+
+def failed_probes(probes: Sequence[GuardianAction], replies: Mapping[int, object]) -> list[GuardianAction]:
+    """Return the probes that failed, given the launchers' replies. A probe excludes a node that its reply names."""
+    failed = []
+    for probe in probes:
+        reply = replies.get(probe.replica, False)
+        if reply is False:
+            failed.append(probe)
+        elif isinstance(reply, str):
+            failed.append(probe._replace(why=f"{reply} is silent", exclude=[reply]))
+    return failed
+
+
+def _is_on_probed_node(group: GroupStatus, task: Job) -> bool:
+    # For a task that is completing, Slurm lists only the nodes that have not finished.
+    return _has_failed_probe(group) and first_host(task.node) in (group.host, group.latest_attempt.silent_node)
 
 
 def _has_failed_probe(group: GroupStatus) -> bool:

@@ -9,14 +9,20 @@ from typing import Any
 
 from launcher.common.errors import KitError
 from launcher.lighthouse import LighthouseDir
+from launcher.node.slurm_step import SlurmStep
 from launcher.node.task_context import TaskContext
 from launcher.slurm.new_tasks import submit_replacements
 
 
-def ping(context: TaskContext, request: Mapping[str, Any]) -> bool:
-    """Return whether this node can reach the lighthouse. It may have lost its network but not the file system."""
+def ping(context: TaskContext, request: Mapping[str, Any]) -> bool | str:
+    """Return False if this node cannot reach the lighthouse, the name of a silent node of the group, or else True.
+
+    A node may have lost its network but not the file system.
+    """
     _, problem = LighthouseDir.for_run(context.run, context.manifest).locate(context.manifest.lighthouse)
-    return not problem
+    if problem:
+        return False
+    return SlurmStep.find_silent_node() or True
 
 
 def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, object]:

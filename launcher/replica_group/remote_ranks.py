@@ -273,6 +273,8 @@ class NodeAgent:
                 self._start_requests.put(request)
             elif request["do"] == "kill":
                 self._kill_requested = True
+            elif request["do"] == "ping":
+                send_response(request, True)
             else:
                 threading.Thread(target=self._handle_request, args=(request,), daemon=True).start()
         if ranks := self._ranks:

@@ -47,8 +47,8 @@ class Deadline:
 
     @property
     def drop_out(self) -> float:
-        """When a late group drops out, even if it is still computing."""
-        return DROP_OUT_FRACTION * self.seconds
+        """When a late group drops out, even if it is still computing. By then, it has at least doubled the step."""
+        return max(DROP_OUT_FRACTION * self.seconds, self.step_seconds)
 
     def stuck_drop_out(self, min_seconds: float) -> float:
         """Return when a group that has stopped computing drops out, given that ``min_seconds`` are worth waiting."""
@@ -70,8 +70,8 @@ class Deadline:
         return self.all_reduce + self.progress_timeout
 
     def restart_after_drop_out(self, startup_seconds: float) -> float:
-        """Return how long after its drop-out a group is restarted: the cost of a restart, and time to end its step."""
-        return min(startup_seconds, self.timeout) + max(PROGRESS_TIMEOUT_SECONDS, self.step_seconds)
+        """Return how long after its drop-out a group is restarted: the cost of a restart, or time to end its step."""
+        return max(min(startup_seconds, self.timeout), PROGRESS_TIMEOUT_SECONDS, self.step_seconds)
 
 
 class DeadlineTracker:

@@ -377,6 +377,21 @@ def test_silent_launcher_counts_as_unreachable_only_if_a_peer_responds_to_probe(
     assert ["replica 1 is unreachable" in text for text in messages] == ([True] if is_unreachable else [])
 
 
+def test_guardian_blames_and_excludes_the_node_that_the_launcher_reports_as_silent(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mailbox, "query_groups", lambda *_: {0: True, 1: "w2"})
+    (message,) = run_guardian_once(run, fake_run, state_with_silent_group())
+    assert "replica 1 is unreachable (w2 is silent)" in message
+
+    state = state_with_silent_group()
+    add_event(state, 133.0, "action", 1, attempt=1, action="probe", why="w2 is silent", exclude=["w2"])
+    assert state.unresolved_incident(1).host == "w2"
+    slurm = ClusterStatus(139.0, [PEER_TASK, OLD_TASK], slurm_nodes(6))
+    (action,) = required_actions(Snapshot(state=state, now=139.0, slurm=slurm))
+    assert (action.kind, action.why, action.exclude) == ("submit", "w2 is unreachable", ["w2"])
+
+
 def test_guardian_reports_submit_limit_that_rejects_replacement_and_does_not_cancel_old_task(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
