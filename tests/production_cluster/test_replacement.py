@@ -164,6 +164,19 @@ def test_guardian_replaces_task_that_is_running_or_completing_on_dead_node(start
     eventually(lambda: not run.tasks(), 180, "the replacement is cancelled with the array")
 
 
+def test_guardian_replaces_group_whose_second_node_is_silent_and_blames_that_node(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=6, short_timers=False, trainer=True)
+    two_nodes = SBATCH.replace("sbatch", "sbatch --nodes=2")
+    run = Run(cluster, f"SBATCH_ARRAY_INX=0-1 TFT_RANKS_PER_NODE=1 {two_nodes}")
+    _, second = run.state.groups[1].nodes
+    cluster.power_off(second)
+    run.wait_for_attempt(2)
+    run.wait_until_healthy()
+    assert run.guardian_lines(f"is unreachable .{second} is silent") == 1
+    assert run.state.last_incident[1].host == second
+    assert run.state.groups[1].attempt == 2, "the group must not restart on the silent node"
+
+
 def test_outages_and_blocked_or_late_replacements_leave_one_task_per_group_and_same_weights(
     start_cluster: StartCluster,
 ) -> None:

@@ -27,7 +27,7 @@ from launcher.checkpoints.lineage import with_commit
 from launcher.common.events.event_types import BusyEvent, GatheredEvent, HealEvent
 from launcher.common.network import has_ipv6
 from launcher.common.protocol import secret
-from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
 from launcher.common.protocol.presence import PresenceConnection
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.signature import resume_advice
@@ -39,6 +39,7 @@ from launcher.train.membership.departure import Departure, DepartureFacts, choos
 from launcher.train.membership.heal import Healer, StateOrigin, transfer_timeout
 from launcher.train.membership.heal_wait import HealWaiter
 from launcher.train.membership.lateness import LatenessWatch
+from launcher.train.membership.slow_group import DropOutStreak
 from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.quorum.collectives import (
     StepFailedError,
@@ -122,6 +123,7 @@ class Membership:
         """The lighthouse watcher on rank 0, or None on the other ranks."""
         self._lateness: LatenessWatch | None = None
         """None without fault tolerance, with LocalSGD and DiLoCo, and if every step requests a quorum."""
+        self._drop_outs = DropOutStreak()
         self.quorum_id = -1
         """ID of the quorum in which this group trains, or -1 before its first quorum."""
         self.join_step = 0
@@ -232,13 +234,14 @@ class Membership:
         elif self.needs_quorum:
             self._requests = self._requests._replace(leave=0)  # The groups that had to leave have already left.
             if self._lateness is not None:
-                self._lateness.on_quorum_request()
+                self._count_drop_out(self._lateness)
             try:
                 self.manager.start_quorum(weights_digest=self._weights_digest())
             except NoQuorumError:
                 self._is_cut_off = True
                 return False
             run_or_fail_step(self.manager, lambda: None)  # The rendezvous may have failed on some rank.
+            self._move_if_too_slow()
             if not (self._ensure_state(load) and self._confirm_quorum()):
                 time.sleep(POLL_INTERVAL_SECONDS)
                 return False
@@ -249,6 +252,23 @@ class Membership:
 
         self.require_quorum()  # Cleared again if the step commits.
         return True
+
+    def _count_drop_out(self, lateness: LatenessWatch) -> None:
+        """Suspend the lateness watch, and count any drop-out from the previous quorum. All ranks must call this."""
+        has_dropped_out = lateness.has_dropped_out
+        lateness.on_quorum_request()
+        (any_dropped_out,) = max_over_ranks(has_dropped_out)
+        if any_dropped_out:
+            self._drop_outs = self._drop_outs.after_drop_out(self.manager.num_participants())
+
+    def _move_if_too_slow(self) -> None:
+        """Exit, so that this group moves to another node, if the groups that are ahead train faster without it."""
+        if not self._must_heal:  # This group may have the only copy of the latest weights.
+            return
+        groups_ahead = self.manager.num_participants() - len(self.manager.heal_sources)
+        if self._drop_outs.must_move(groups_ahead):
+            problem = f"the replica group was too slow for {self._drop_outs.drop_outs} steps in a row"
+            raise RankExit(f"error: {format_reason(Cause.UNFIT_NODE, problem)}", Cause.UNFIT_NODE, error=problem)
 
     def _weights_digest(self) -> int:
         """Return a hash of the state that must be the same in all groups at this step. All ranks must call this."""
@@ -414,7 +434,8 @@ class Membership:
         """Set the deadline of a new quorum's first step. A group that has healed may have missed earlier failures."""
         deadline = self._network.deadline
         failures = deadline.count_try(self._process_group.member_ids, self.manager.current_step())
-        deadline.on_quorum(max(count for (count,) in gather_over_groups(self.manager, failures)))
+        doublings = max(failures, self._drop_outs.deadline_doublings)
+        deadline.on_quorum(max(count for (count,) in gather_over_groups(self.manager, doublings)))
         deadline.expect(self._network.agreement.micro_batch_us / 1e6)
 
     def _exchange_handshake(self, is_done_waiting: bool) -> tuple[bool, bool, bool]:
@@ -455,6 +476,7 @@ class Membership:
         """Mark this group as trained, store the summed ``requests``, and require a new quorum if they need one."""
         self._end_step(needs_quorum=bool(requests.quorum or requests.leave))
         self._requests = requests
+        self._drop_outs = DropOutStreak()
         self._saves.lineage = with_commit(self._saves.lineage, self.manager.current_step() - 1, self.quorum_id)
         self._network.deadline.on_step_committed()
         if self._lateness is not None:

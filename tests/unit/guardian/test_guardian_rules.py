@@ -12,6 +12,7 @@ from launcher.common.protocol.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, 
 from launcher.guardian.guardian_rules import KILL_WAIT_SECONDS, REQUEUE_HELD_REASON, TEARDOWN_SECONDS, required_actions
 from launcher.guardian.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.guardian.retries import RetryTable
+from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
@@ -500,6 +501,24 @@ def test_guardian_moves_groups_off_drained_nodes_one_at_a_time() -> None:
     assert guardian_actions(state, 111.5, *RUNNING_TASKS, nodes=drained) == [("move", 0)], (
         "the same group is chosen until it has left"
     )
+
+
+@pytest.mark.parametrize(("size", "drained", "moves"), [(3, 0, True), (3, 1, True), (2, 1, True), (2, 0, False)])
+def test_group_that_keeps_dropping_out_is_reported_and_blocks_no_move_that_leaves_a_peer(
+    size: int, drained: int, moves: bool
+) -> None:
+    state = training_state(size)
+    for t in (111.0, 112.0):
+        add_event(state, t, "dropped_out", 1, attempt=1, seconds=30.0)
+    add_quorum(state, 112.5, *{*range(size)} - {1}, step=20)
+    tasks = [array_task(number, "RUNNING") for number in range(size)]
+    nodes = slurm_nodes(4, **{f"w{drained}": "drng"})
+    assert guardian_actions(state, 113.0, *tasks, nodes=nodes) == [("move", drained)] * moves
+    assert [each.replica for each in diagnose(Snapshot(state=state, now=113.0)) if each.kind == "straggler"] == [1]
+
+    add_quorum(state, 114.0, *range(size), step=20)
+    add_commits(state, 115.0, 20, *range(size))
+    assert not state.groups[1].is_late
 
 
 def test_guardian_keeps_last_training_group_on_drained_node() -> None:
