@@ -207,3 +207,43 @@ def test_nondeterministic_model_disables_silent_data_corruption_check_and_restar
     assert all(events.count('"committed":true') == 8 for events in event_logs)
     assert all(events.count('"kind":"launch"') == 1 for events in event_logs), "no group may restart"
     assert "the replica groups no longer check for silent data corruption" in terminal.text
+
+
+#: Kills group 0 when it starts to write a checkpoint.
+DYING_SAVER = """
+import os, signal
+from launcher.train.checkpoint import AsyncCheckpointer
+
+write = AsyncCheckpointer._try_write
+def write_or_die(*arguments):
+    if os.environ["REPLICA_GROUP_ID"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
+    return write(*arguments)
+AsyncCheckpointer._try_write = write_or_die
+"""
+
+
+@pytest.mark.release
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["last step", "cancel"])
+def test_second_group_saves_if_the_first_dies_in_the_final_save(
+    shell: Workspace, tmp_path: Path, is_cancelled: bool
+) -> None:
+    (shell.root / "dying_saver.py").write_text(DYING_SAVER)
+    terminal = Terminal(
+        shell.with_env({"TFT_MIN_STEP_SECONDS": "0.2"}), tmp_path / "terminal", "configs/debug-cpu.toml",
+        "--replicas=2", "--", f"--training.steps={100000 if is_cancelled else 5}", "--checkpoint.enable",
+        "--checkpoint.interval=100000", "--experimental.custom_import=dying_saver",
+    )  # fmt: skip
+    try:
+        run = terminal.run()
+        if is_cancelled:
+            eventually(lambda: len(hashes_and_validation_losses(run)) > 2, 120, "the groups train")
+            shell.launcher("cancel", run.name, timeout=150)
+        eventually(lambda: terminal.process.poll() is not None, 180, "the run ends")
+    finally:
+        terminal.process.kill()
+    assert (run.checkpoints / f"step-{last_step(run) if is_cancelled else 5}").is_dir()
+    assert is_cancelled or terminal.process.returncode == 0
+    events = [json.loads(line) for line in run.events(0).read_text().splitlines()]
+    assert {event["attempt"] for event in events if event.get("committed")} == {1}, "no step is repeated"

@@ -86,6 +86,7 @@ class FakeManager:
 class FakePeers:
     """A process group with the same rank of the other groups. By default, the peers send the same values."""
 
+    peer_watch: Any = None
     member_ids = frozenset[str]()
     num_members = 1
     """The gradient network behaves as if there were no peers."""

@@ -3,6 +3,9 @@
 from enum import Enum, auto
 from typing import NamedTuple
 
+#: The index in the quorum of the group that keeps its state while the first one saves the last checkpoint.
+BACKUP_PARTICIPANT = 1
+
 
 class Departure(Enum):
     """Whether this replica group stays in the run, leaves it, or leaves as the last group and must save."""
@@ -10,6 +13,8 @@ class Departure(Enum):
     STAYS = auto()
     LEAVES = auto()
     """Other groups continue training, or this group has no state that needs saving."""
+    LEAVES_AS_BACKUP = auto()
+    """All groups leave, and this one keeps its state until the first one has saved it."""
     LEAVES_LAST = auto()
     """No group is known to continue training, so this group saves a checkpoint."""
 
@@ -25,8 +30,8 @@ class DepartureFacts(NamedTuple):
     is_alone: bool = False
     all_leave: bool | None = None
     """The result of the vote on leaving, or None if no vote was possible."""
-    is_first: bool = False
-    """True in the first participant of a quorum whose groups all leave."""
+    participant: int = 0
+    """The group's index in a quorum whose groups all leave."""
     is_cancelled: bool = False
 
     @property
@@ -50,7 +55,7 @@ def choose_departure(facts: DepartureFacts) -> Departure:
        finished run only before its first quorum, while it trains alone, and after it dropped out.
     4. The run is finished, or the group has not trained. It leaves.
     5. It is the only group. It leaves as the last group.
-    6. The groups voted on leaving. It leaves. If all groups leave, the first participant acts as the last group.
+    6. The groups voted on leaving. It leaves. If all leave, the first acts as the last group, with a backup.
     7. No vote was possible, and the run is cancelled. Every group leaves as the last group.
     8. No vote was possible because a step failed. It stays until the next quorum shows whether it is the last
        group. With LocalSGD and DiLoCo, it leaves instead.
@@ -63,8 +68,12 @@ def choose_departure(facts: DepartureFacts) -> Departure:
         return Departure.LEAVES
     if facts.is_alone:
         return Departure.LEAVES_LAST
+    if facts.all_leave and facts.participant == 0:
+        return Departure.LEAVES_LAST
+    if facts.all_leave and facts.participant == BACKUP_PARTICIPANT:
+        return Departure.LEAVES_AS_BACKUP
     if facts.all_leave is not None:
-        return Departure.LEAVES_LAST if facts.all_leave and facts.is_first else Departure.LEAVES
+        return Departure.LEAVES
     if facts.is_cancelled:
         return Departure.LEAVES_LAST
     return Departure.STAYS if facts.syncs_every_step else Departure.LEAVES

@@ -507,13 +507,12 @@ class Membership:
         must_leave, too_late = max_over_ranks(self._stop_request.is_set, is_too_late)
         all_leave = self._vote_on_leaving(must_leave) if self._requests.leave else None
 
-        is_first = bool(all_leave) and manager.participating_rank() == 0
         facts = facts._replace(
             must_leave=bool(must_leave),
             is_finished=bool(too_late),
             is_alone=is_alone,
             all_leave=all_leave,
-            is_first=is_first,
+            participant=manager.participating_rank() if all_leave else 0,
         )
         if facts.depends_on_cancellation:
             (is_cancelled,) = max_over_ranks(run_is_cancelled(self._settings))

@@ -16,10 +16,12 @@ from launcher.common.events.event_types import DamagedEvent, LoadedEvent
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.train.checkpoint import PERMANENT_SAVE_TIMEOUT_SECONDS, AsyncCheckpointer, is_readable, load_latest
+from launcher.train.exchange.peer_watch import PeerWatch
 from launcher.train.gradients.shards import local_shard
 from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.quorum.collectives import broadcast_from_rank_0, max_over_ranks
 from launcher.train.runtime.recorder import Recorder
+from launcher.train.step.backup_save import wait_for_first_group
 from launcher.train.step.micro_batches import MicroBatchLoader
 from launcher.train.step.step_sizes import StepSizes
 
@@ -164,6 +166,16 @@ class CheckpointSchedule:
             state = self._model.named_state(step, self._batches.checkpoint_digest)
             if not self._checkpointer.save(step, state, self.lineage, is_last=is_last):
                 print(f"skipping the checkpoint at step {step}: the previous one is still being written", flush=True)
+
+    def save_as_backup(self, step: int, peers: PeerWatch | None) -> None:
+        """Wait for the first group's final save, and start one here if that fails. All ranks must call this."""
+        if self._checkpointer is None:
+            return
+        with self._recorder.busy("checkpoint"):
+            is_saved = wait_for_first_group(step, self.latest_step, peers, LAST_GROUP_TIMEOUT_SECONDS)
+        if not is_saved:
+            print(f"saving step {step}, because the first replica group may not complete its save", flush=True)
+            self.save(step, is_last=True)
 
     def save_if_finite(self, step: int) -> None:
         """Start a final save of a run that diverges, unless no step was trained or the state itself is not finite.

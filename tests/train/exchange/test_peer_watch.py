@@ -49,6 +49,15 @@ def test_peer_watch_pings_all_255_peers_in_turn_with_bounded_number_of_pings() -
         assert sum(len(peer.recv(4096)) for peer in peers.values()) <= 2 * PING_FAN_OUT * intervals
 
 
+def test_peer_watch_reports_when_all_other_members_have_left() -> None:
+    with members(3) as ((first, loss), (second, _), (third, _)):
+        second.close(graceful=True)
+        assert not wait_until(lambda: first.all_have_left, 0.2)
+        third.close(graceful=True)
+        assert wait_until(lambda: first.all_have_left, 60)
+        assert not loss.is_set()
+
+
 def test_peer_watch_pings_report_no_loss_for_live_or_gracefully_closed_peers() -> None:
     with members(3) as ((first, first_loss), (second, second_loss), (third, _)):
         for _ in range(3 * MAX_SILENT_PINGS):  # Faster than the kernel acknowledges, so this also probes.
