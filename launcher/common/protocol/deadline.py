@@ -26,6 +26,8 @@ STUCK_SECONDS = 4.0
 PROGRESS_TIMEOUT_SECONDS, PROGRESS_TIMEOUT_STEPS = 8.0, 5.0
 #: The deadline doubles at most this often. By then, the guardian has restarted a group that is merely slow.
 MAX_DOUBLINGS = 5
+#: A group is slow, and has not merely stalled, once it has dropped out this often without committing a step.
+MAX_DROP_OUTS = 3
 #: Number of recent steps from which the typical duration is computed.
 DURATIONS_KEPT = 15
 
@@ -39,7 +41,7 @@ class Deadline:
     step_seconds: float = 0.0
     """The typical duration of a step. In a step that takes minutes, a slightly slower GPU finishes much later."""
     failures: int = 0
-    """How often the same members have failed this step. Each failure doubles the deadline."""
+    """The failures that `DeadlineTracker.count_try` has counted. Each one doubles the deadline."""
 
     @property
     def seconds(self) -> float:
@@ -89,14 +91,21 @@ class DeadlineTracker:
         self._step = -1
         self._tries = Counter[Hashable]()
         """How often each set of members has started the current step."""
+        self._tries_since_commit = Counter[Hashable]()
+        """How many steps each set of members has started since it last committed one."""
 
     def count_try(self, members: Hashable, step: int) -> int:
-        """Record that ``members`` start ``step`` in a new quorum, and return how often they have failed it."""
+        """Record that ``members`` start ``step`` in a new quorum, and return how often to double the deadline.
+
+        It doubles for each failure of this step. Failures of earlier steps, which the other groups completed without a
+        slow one, count only after that group has had the chance to move (`launcher.train.membership.slow_group`).
+        """
         if step != self._step:
             self._tries.clear()
         self._members, self._step = members, step
         self._tries[members] += 1
-        return self._tries[members] - 1
+        self._tries_since_commit[members] += 1
+        return max(self._tries[members] - 1, self._tries_since_commit[members] - MAX_DROP_OUTS)
 
     def on_quorum(self, failures: int) -> None:
         """Start a new quorum's first step. Earlier durations are forgotten, because a new member does not know them."""
@@ -119,6 +128,7 @@ class DeadlineTracker:
         self.shortest_step = min(self.shortest_step, self._durations[-1])
         self._step += 1
         self._tries = Counter({self._members: 1})
+        self._tries_since_commit[self._members] = 1
         self.start_timing()
         # The latest duration counts too, because a step that needed a longer deadline may need it again.
         self.current = Deadline(self.current.timeout, max(statistics.median_high(self._durations), self._durations[-1]))

@@ -434,8 +434,7 @@ class Membership:
         """Set the deadline of a new quorum's first step. A group that has healed may have missed earlier failures."""
         deadline = self._network.deadline
         failures = deadline.count_try(self._process_group.member_ids, self.manager.current_step())
-        doublings = max(failures, self._drop_outs.deadline_doublings)
-        deadline.on_quorum(max(count for (count,) in gather_over_groups(self.manager, doublings)))
+        deadline.on_quorum(max(count for (count,) in gather_over_groups(self.manager, failures)))
         deadline.expect(self._network.agreement.micro_batch_us / 1e6)
 
     def _exchange_handshake(self, is_done_waiting: bool) -> tuple[bool, bool, bool]:

@@ -2,15 +2,14 @@
 
 A group drops out of a quorum's first step only after it has doubled the step's duration. Training without slow groups
 at most doubles it, provided that half of the groups remain. In that case, a slow group moves to another node.
-Otherwise, the deadline grows until the other groups wait for it.
+Otherwise, `DeadlineTracker` doubles the deadline until the other groups wait for it.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-#: A group is slow, and has not merely stalled, once it has dropped out this often without committing a step.
-MAX_DROP_OUTS = 3
+from launcher.common.protocol.deadline import MAX_DROP_OUTS
 
 
 class DropOutStreak(NamedTuple):
@@ -27,8 +26,3 @@ class DropOutStreak(NamedTuple):
         is_slow = self.drop_outs >= MAX_DROP_OUTS
         half_remain = 2 * groups_ahead >= self.largest_quorum
         return is_slow and half_remain
-
-    @property
-    def deadline_doublings(self) -> int:
-        """How often the deadline doubles for a slow group that stays."""
-        return max(0, self.drop_outs - MAX_DROP_OUTS + 1)
