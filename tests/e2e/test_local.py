@@ -233,7 +233,8 @@ def test_second_group_saves_if_the_first_dies_in_the_final_save(
     terminal = Terminal(
         shell.with_env({"TFT_MIN_STEP_SECONDS": "0.2"}), tmp_path / "terminal", "configs/debug-cpu.toml",
         "--replicas=2", "--", f"--training.steps={100000 if is_cancelled else 5}", "--checkpoint.enable",
-        "--checkpoint.interval=100000", "--experimental.custom_import=dying_saver",
+        "--checkpoint.interval=100000", "--experimental.custom_import=dying_saver", "--model.flavor=debugmodel",
+        "--model.sizes.dim=32", "--model.sizes.n_layers=1",
     )  # fmt: skip
     try:
         run = terminal.run()
