@@ -1,6 +1,6 @@
 """Measure what each kind of failure costs the kit, stock torchft and HSDP, on a scale model of the Llama 3.1 8B job.
 
-    python benchmarks/goodput.py [--runs 3] [--resume] [--keep MACHINE]
+    python benchmarks/goodput.py [--runs 3] [--skip TEXT …] [--resume] [--keep MACHINE]
 
 Requires root and an idle machine for about two hours. Each finished run is appended to ``outputs/goodput.jsonl``, and
 ``--resume`` continues from there.
@@ -22,31 +22,25 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.support import goodput_report
 from benchmarks.support.arena import REPOSITORY
-from benchmarks.support.results import RESULTS, keep
+from benchmarks.support.results import keep
 from benchmarks.support.scaled_run import (
     HANG,
     KILL,
     NODE_DOWN,
     POWER_LOSS,
-    RECOVERED_STEPS,
     SAVE,
     STALL,
     Event,
-    MixedRecord,
     Record,
     ScaledRun,
     start_run,
 )
-from benchmarks.support.scaled_systems import COMPARED_SYSTEMS, DEFAULT_NODE_TIMEOUT, ELASTIC, TWO_NODE_GROUPS, System
+from benchmarks.support.scaled_systems import COMPARED_SYSTEMS, DEFAULT_NODE_TIMEOUT, TWO_NODE_GROUPS, System
 from benchmarks.support.trials import prepare_host
 
 RECORDS = REPOSITORY / "outputs" / "goodput.jsonl"
 #: The hang comes first. For an hour after a heal or a stall, the kit waits longer before it excludes a late group.
 EVENTS = HANG, SAVE, STALL, KILL, NODE_DOWN, POWER_LOSS
-#: The range of the time before each event of the mixed run.
-MIXED_GAP_SECONDS = 20, 70
-#: The seed that identifies the mixed run. The others count from 1.
-MIXED_SEED = 0
 
 
 class Experiment(NamedTuple):
@@ -68,26 +62,12 @@ def measure_events(events: Sequence[Event], run: ScaledRun, rng: random.Random, 
         print(f"{time.strftime('%H:%M:%S')}   {event.name}: {lost} s", flush=True)
 
 
-def measure_mixed(run: ScaledRun, rng: random.Random, record: Record) -> None:
-    """Inject all events but the save in random order and at random times, and record the samples until the recovery."""
-    events = rng.sample([event for event in EVENTS if event is not SAVE], len(EVENTS) - 1)
-    first = run.steps()[-1]
-    for event in events:
-        time.sleep(rng.uniform(*MIXED_GAP_SECONDS))
-        victim = run.inject(event)
-    steps = run.wait_for_full_steps(RECOVERED_STEPS, time.time(), victim if event.is_fatal else None)
-    samples = sum(len(step.samples) for step in steps if step.t > first.t)
-    names = [event.name for event in events]
-    record["mixed"] = MixedRecord(events=names, seconds=round(steps[-1].t - first.t, 1), samples=samples)
-
-
 def plan_experiments(runs: int) -> Iterator[Experiment]:
     """Yield the runs in an order in which the systems take turns. Runs with the same seed get the same phases."""
     for seed in range(1, runs + 1):
         for system in COMPARED_SYSTEMS:
             yield Experiment(system, seed, partial(measure_events, EVENTS))
         yield Experiment(TWO_NODE_GROUPS, seed, partial(measure_events, (NODE_DOWN, POWER_LOSS)))
-    yield Experiment(ELASTIC, MIXED_SEED, measure_mixed)
     yield Experiment(DEFAULT_NODE_TIMEOUT, 1, partial(measure_events, (POWER_LOSS,)))
 
 
@@ -104,6 +84,7 @@ def run_experiment(experiment: Experiment) -> Record:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--runs", type=int, default=3, help="failures of each kind per system")
+    parser.add_argument("--skip", nargs="+", default=[], metavar="TEXT", help="omit systems with TEXT in their name")
     parser.add_argument("--resume", action="store_true", help=f"keep the finished runs in outputs/{RECORDS.name}")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
@@ -116,14 +97,13 @@ def main() -> None:
         records: list[Record] = [json.loads(line) for line in file]
         finished = {(record["system"], record["seed"]) for record in records}
         for experiment in plan_experiments(options.runs):
-            if (experiment.system.name, experiment.seed) not in finished:
+            is_skipped = any(text in experiment.system.name for text in options.skip)
+            if not is_skipped and (experiment.system.name, experiment.seed) not in finished:
                 records.append(run_experiment(experiment))
                 print(json.dumps(records[-1]), file=file, flush=True)
 
     text = goodput_report.format_report(records)
     print(text)
-    if options.keep:
-        goodput_report.draw_curves(records, RESULTS / "goodput.svg")
     keep("goodput", options.keep, {"runs": records}, text)
 
 

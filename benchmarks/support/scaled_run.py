@@ -36,15 +36,6 @@ class Record(TypedDict):
     """The training time that each event cost, by its name."""
     missing_group_seconds: NotRequired[dict[str, float]]
     """The part of that time that results from smaller steps. With an elastic batch, the rest is the pause."""
-    mixed: NotRequired[MixedRecord]
-
-
-class MixedRecord(TypedDict):
-    """The outcome of a series of events that did not wait for recoveries."""
-
-    events: list[str]
-    seconds: float
-    samples: int
 
 
 class Event(NamedTuple):

@@ -129,7 +129,7 @@ PG_TRANSPORT = System(
     "torchft with `PGTransport`", partial(submit_stock_torchft, uses_pg_transport=True), counts_first_steps=False
 )
 HSDP = System("HSDP with requeue", submit_hsdp, rolls_back=True)
-COMPARED_SYSTEMS = ELASTIC, FIXED, STOCK_TORCHFT, HSDP
+COMPARED_SYSTEMS = FIXED, ELASTIC, STOCK_TORCHFT, PG_TRANSPORT, HSDP
 TWO_NODE_GROUPS = System(
     "The kit, elastic batch, two nodes per group",
     partial(submit_kit, batch_schedule="elastic", nodes_per_group=2),

@@ -145,19 +145,6 @@ def test_time_lost_to_a_missing_group_excludes_the_pause_of_the_other_groups(tmp
     assert missing_group_seconds(steps, full_samples=2, step_seconds=4) == 2
 
 
-@pytest.mark.torch
-def test_goodput_curve_charges_step_time_saves_failures_and_rollbacks():
-    from benchmarks.support.goodput_report import FAILURE_SHARES, calculate_goodput
-    from benchmarks.support.scaled_systems import FIXED, HSDP
-
-    lost = {**dict.fromkeys(FAILURE_SHARES, 36), "Save": 18}
-    records = [{"system": system.name, "step_seconds": [5.0], "lost_seconds": lost} for system in (FIXED, HSDP)]
-    assert calculate_goodput(records, FIXED, 0) == calculate_goodput(records, HSDP, 0) == pytest.approx(0.8 / 1.01)
-    assert calculate_goodput(records, FIXED, 1) == pytest.approx(0.8 / 1.02)
-    # The best interval is 360 s. Saves and rollbacks each take 5% then.
-    assert calculate_goodput(records, HSDP, 1) == pytest.approx(0.8 / 1.11)
-
-
 def test_benchmark_table_cell_shows_median_range_run_count_and_runs_without_recovery() -> None:
     assert format_cell([]) == "-"
     assert format_cell([4.0]) == "4.0 s (1 run)"
