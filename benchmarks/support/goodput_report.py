@@ -94,7 +94,8 @@ up to twice as long for a late group in the hour after a heal or a stall.
 The baselines run torchtitan 0.2.2's own trainers under a `torchrun` that restarts ranks by forking, as the kit does. A
 loop resubmits a missing group or skips Slurm's requeue delay. Their timeouts barely outlast the stall and a heal:
 {scaled_systems.COLLECTIVE_TIMEOUT_SECONDS} s for collectives within a job and with `PGTransport`, and
-{scaled_systems.ALL_REDUCE_TIMEOUT_SECONDS} s between the groups of stock torchft. A longer stall would restart them.
+{scaled_systems.ALL_REDUCE_TIMEOUT_SECONDS} s between the groups of stock torchft.
+A longer stall would restart them.
 torchft also gets
 the kit's heartbeat timeout, and a join timeout of {scaled_systems.JOIN_TIMEOUT_MS / 1000:g} s. With 2 s or 10 s,
 a killed rank made its groups heal in turns without end. Samples that it repeats after a restart count as new."""

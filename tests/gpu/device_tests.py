@@ -99,6 +99,7 @@ def test_reading_simulated_gpu_memory_from_host_segfaults() -> None:
     assert ctypes.string_at(torch.ones(3).data_ptr(), 4)
 
 
+@pytest.mark.filterwarnings("default")
 @pytest.mark.parametrize("step", [0, 1], ids=["in place", "into a second copy"])
 def test_heal_over_tcp_waits_for_kernels_that_other_streams_have_queued(make_groups: Any, step: int) -> None:
     groups = source, joiner = make_groups(3, step, device=GPU)
