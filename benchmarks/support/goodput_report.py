@@ -78,7 +78,8 @@ same way when its second node loses power, because its first node still sends he
 
 {scale.GROUPS} groups of {scale.RANKS_PER_GROUP} ranks train a tiny Llama at the default batch size, one system at a
 time, with spare nodes. Sleeps in each layer add up to {scale.STEP_SECONDS:.0f} s per step, and communication overlaps
-with them as on a GPU. Links are throttled to {scale.LINK_BYTES_PER_SECOND / 1e6:.0f} MB/s, so that the gradient exchange
+with them as on a GPU. Links are throttled to {scale.LINK_BYTES_PER_SECOND / 1e6:.0f} MB/s,
+so that the gradient exchange
 takes the {scale.EXCHANGE_SECONDS} s calculated for the 8B job on InfiniBand. The kit and `PGTransport` heal at that
 speed. Stock torchft heals over IP, so its state is padded until a heal takes {scale.HEAL_SECONDS:.0f} s.
 A checkpoint load is delayed by as much, and a save by

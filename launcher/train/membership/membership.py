@@ -507,7 +507,7 @@ class Membership:
         all_leave = self._vote_on_leaving(must_leave) if self._requests.leave else None
 
         facts = facts._replace(
-            must_leave=bool(must_leave),
+            must_leave=bool(must_leave or all_leave),
             is_finished=bool(too_late),
             is_alone=is_alone,
             all_leave=all_leave,
@@ -521,14 +521,17 @@ class Membership:
     def _vote_on_leaving(self, leaves: int) -> bool | None:
         """All-reduce ``leaves`` across groups and return whether all are leaving, or None if the all-reduce failed.
 
-        All groups must call this, with ``leaves`` set to 1 if they are leaving.
+        All groups must call this, with ``leaves`` set to 1 if they are leaving. A cancellation reaches the groups in
+        different steps, but they all leave with the first one, so that the group that saves has a backup.
         """
-        count = torch.tensor([leaves])
+        is_cancelled = leaves and self._recorder.rank == 0 and run_is_cancelled(self._settings)
+        counts = torch.tensor(max_over_ranks(leaves, is_cancelled))
         try:
-            sum_over_groups(self.manager, count)
+            sum_over_groups(self.manager, counts)
         except StepFailedError:
             return None
-        return int(count) == self.manager.num_participants()
+        leaving, cancelled = counts.tolist()
+        return bool(cancelled or leaving == self.manager.num_participants())
 
     def leave(self) -> None:
         """Close the connections to other groups without signaling a failure, and stop the manager without waiting."""

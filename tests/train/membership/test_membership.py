@@ -207,13 +207,23 @@ def test_leaving_group_counts_as_last_only_if_vote_succeeds_and_all_groups_leave
 
     class TwoGroups(FakeManager):
         def add_others(self, total: Any, operation: Any) -> None:
-            total += others
+            total[0] += others
             self.error = error
 
     membership = simulated_membership(trainer(), FakePeers(), TwoGroups(2))
     membership.on_step_committed(StepRequests(leave=1))
     membership._stop_request.is_set = True
     assert (membership.decide_departure() is Departure.LEAVES_LAST) is all_leave
+
+
+def test_group_leaves_with_the_first_group_that_a_cancellation_reaches(trainer: Make) -> None:
+    from launcher.train.membership.departure import Departure
+    from launcher.train.quorum.step_messages import StepRequests
+
+    membership = simulated_membership(trainer(), FakePeers(), manager := FakeManager(3, rank=1))
+    manager.add_others = lambda counts, _: counts.add_(1)
+    membership.on_step_committed(StepRequests(leave=1))
+    assert membership.decide_departure() is Departure.LEAVES_AS_BACKUP
 
 
 def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_it_has_trained(
