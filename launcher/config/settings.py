@@ -10,11 +10,11 @@ import os
 import re
 import shlex
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast, get_args, get_origin
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WrapValidator
 from pydantic.fields import FieldInfo
 
 from launcher.common import project_paths
@@ -126,6 +126,14 @@ def _normalize_variables(value: Any) -> Any:
     return {name: expand_home(text) for name, text in value.items() if text is not None}
 
 
+def _validate_count_or_auto(value: object, validate: Callable[[object], object]) -> object:
+    """Replace pydantic's errors, one for each alternative, with a single error."""
+    try:
+        return validate(value)
+    except ValueError:
+        raise ValueError(f"use `auto` or a whole number of at least 0, not {value!r}") from None
+
+
 NonNegativeInt = Annotated[int, Field(ge=0)]
 PositiveInt = Annotated[int, Field(ge=1)]
 #: Counts that no cluster reaches. A larger value would exhaust the login node before Slurm could reject it.
@@ -133,6 +141,7 @@ NodeCount = Annotated[int, Field(ge=0, le=100_000)]
 RankCount = Annotated[int, Field(ge=1, le=1024)]
 Port = Annotated[int, Field(ge=1, le=65535)]
 ExpandedPath = Annotated[Path, BeforeValidator(expand_home)]
+CountOrAuto = Annotated[NonNegativeInt | Literal["auto"], WrapValidator(_validate_count_or_auto)]
 Words = Annotated[list[str], BeforeValidator(_split_words)]
 SbatchFlags = Annotated[Words, BeforeValidator(split_flag_entries), AfterValidator(_normalize_sbatch_flags)]
 
@@ -223,10 +232,10 @@ class Settings(BaseModel):
         "send gradients during the backward pass; `auto` does so with FSDP, unless `launcher gpu-check` failed",
         kinds=TRAINER_KINDS,
     )
-    micro_batches_per_group: NonNegativeInt = setting(
+    micro_batches_per_group: CountOrAuto = setting(
         0,
         "set the global batch size so that each replica group computes N micro-batches per step; scaling and resuming "
-        "keep that batch size. 0 uses the batch size of the config",
+        "keep that batch size. `auto` uses all GPUs with the size closest to the config's, and 0 uses the config's",
         kinds=TRAINER_KINDS,
     )
     batch_schedule: str = setting(
@@ -472,6 +481,8 @@ def _option_help(name: str, field: FieldInfo) -> tuple[str, str]:
     default = "" if name == "replicas" else to_env_value(field.default)  # For `replicas`, 0 means unset.
     is_choice, is_number = get_origin(field.annotation) is Literal, "int" in str(field.annotation)
     value = "|".join(filter(None, get_args(field.annotation))) if is_choice else "int" if is_number else "str"
+    if Literal["auto"] in get_args(field.annotation):
+        value += "|auto"
     return f"<{value}>", f"{description[0].upper()}{description[1:]}." + (f"  [default: {default}]" if default else "")
 
 

@@ -140,7 +140,8 @@ def describe_idle_gpus(batch: Batch, groups: int) -> str:
     options = " or ".join(each.describe_option(groups) for each in nearest_fitting(batch, groups))
     return (
         f"{batch.idle_fraction(groups):.0%} of the GPU time is idle, because {groups} replica groups cannot share "
-        f"{batch.micro_batches} micro-batches evenly{no_faster}. To use all GPUs, submit with {options}. "
+        f"{batch.micro_batches} micro-batches evenly{no_faster}. To use all GPUs, submit with {options}, or "
+        "start a new run with `--micro-batches-per-group auto` (for sbatch, TFT_MICRO_BATCHES_PER_GROUP=auto). "
         f"{STEPS_REMINDER}"
     )
 

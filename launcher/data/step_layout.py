@@ -101,6 +101,17 @@ def plan_layout(count: int, groups: int, send_cost: float = 0.0) -> StepLayout:
     return StepLayout(count, best[1])
 
 
+def closest_even_share(count: float, groups: int, minimum: int = 1) -> int:
+    """Return the micro-batches per group that come closest to ``count`` in total and leave no group idle.
+
+    The result is at least ``minimum``. Some large shares do not qualify, because they would have too many parts.
+    """
+    ideal = max(minimum, count / groups)
+    shares = range(minimum, 2 * math.ceil(ideal))  # This includes a power of two, which always qualifies.
+    closest_first = sorted(shares, key=lambda share: abs(share - ideal))
+    return next(share for share in closest_first if plan_layout(share * groups, groups).largest_share == share)
+
+
 def _balanced_share_size(count: int, groups: int) -> int:
     """Return the size of the largest share in an even split."""
     return -(-count // groups)

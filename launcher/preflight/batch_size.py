@@ -12,7 +12,8 @@ from launcher.common.errors import UsageError
 from launcher.config.config_type import JobConfig
 from launcher.config.ignored_fields import fields_set_by
 from launcher.config.settings import Settings
-from launcher.data.batches import data_parallel_size
+from launcher.data.batches import DEFAULT_MICRO_BATCHES, data_parallel_size
+from launcher.data.step_layout import closest_even_share
 from launcher.run.run_kind import RunKind
 
 FIELD = "training.global_batch_size"
@@ -57,10 +58,12 @@ def derive_batch_size(settings: Settings, config: JobConfig) -> DerivedBatchSize
     micro_batch = _micro_batch_samples(settings, config)
     if not micro_batch:
         return DerivedBatchSize()
+    configured = config.training.global_batch_size
+    if requested == "auto":
+        return _closest_even_batch(settings, configured, micro_batch)
     if requested:
         return DerivedBatchSize(flags=(f"--{FIELD}={requested * settings.replicas * micro_batch}",))
 
-    configured = config.training.global_batch_size
     is_shipped = not has_flag and SHIPPED_BATCH_SIZES.get(settings.config.name) == configured
     if not is_shipped or _is_accepted(settings, configured, micro_batch):
         return DerivedBatchSize()
@@ -72,6 +75,22 @@ def derive_batch_size(settings: Settings, config: JobConfig) -> DerivedBatchSize
         "optimizer.lr are unchanged"
     )
     return DerivedBatchSize(flags=(f"--{FIELD}={share * round_samples}",), messages=(note,))
+
+
+def _closest_even_batch(settings: Settings, configured: int, micro_batch: int) -> DerivedBatchSize:
+    """Return the batch size closest to ``configured`` that uses all GPUs and is large enough for ``--up-to``."""
+    if configured < 0:
+        configured = DEFAULT_MICRO_BATCHES * micro_batch
+    minimum = max(1, math.ceil(settings.up_to / settings.replicas))
+    share = closest_even_share(configured / micro_batch, settings.replicas, minimum)
+    samples = share * settings.replicas * micro_batch
+    if samples == configured:
+        return DerivedBatchSize()
+    note = (
+        f"--micro-batches-per-group auto chose {share}, which gives {samples} samples per step instead of "
+        f"{configured}. training.steps and optimizer.lr are unchanged"
+    )
+    return DerivedBatchSize(flags=(f"--{FIELD}={samples}",), messages=(note,))
 
 
 def _micro_batch_samples(settings: Settings, config: JobConfig) -> int:

@@ -28,6 +28,7 @@ def test_idle_gpus_are_reported_for_group_counts_that_cannot_share_the_default_b
     text = describe_idle_gpus(DEFAULT_BATCH, 6)
     assert text.startswith("33% of the GPU time is idle")
     assert "no faster than 4" in text
+    assert "--micro-batches-per-group auto" in text
     assert re.findall(r"global_batch_size=(\d+)` \(needs (\w+)", text) == [("48", "no"), ("96", "64")]
     assert "adjust training.steps" in text
 

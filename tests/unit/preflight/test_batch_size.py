@@ -67,6 +67,37 @@ def test_shipped_batch_size_is_replaced_with_a_message_if_it_cannot_be_split_acr
     assert f"which gives {samples} samples per step" in derived.messages[0]
 
 
+@pytest.mark.parametrize(
+    ("options", "samples"),
+    [
+        ({"replicas": 3}, 72),
+        ({"replicas": 5}, 80),
+        ({"replicas": 6}, 48),
+        ({"replicas": 7}, 56),
+        ({"replicas": 64}, 512),
+        ({"replicas": 7, "up_to": 8}, 112),
+        ({"replicas": 3, "batch": -1}, 72),
+        ({"replicas": 3, "batch": 100, "config": "mine.toml"}, 96),
+        ({"replicas": 3, "batch": 512}, 480),  # Shares of 21 and 22 have too many parts to be even.
+    ],
+)
+def test_auto_chooses_the_closest_batch_size_that_uses_all_gpus(options: dict[str, int], samples: int) -> None:
+    derived = derive(micro_batches_per_group="auto", **options)
+    assert derived.flags == batch_size_flags(samples)
+    assert f"which gives {samples} samples per step" in derived.messages[0]
+
+
+def test_auto_keeps_a_batch_size_that_fits_and_that_of_a_resumed_run() -> None:
+    assert derive(replicas=4, micro_batches_per_group="auto") == DerivedBatchSize()
+    assert not derive(replicas=7, resumes=True, micro_batches_per_group="auto").flags
+
+
+@pytest.mark.parametrize("value", ["-1", "automatic", "1.5"])
+def test_invalid_micro_batches_per_group_gets_one_error(value: str) -> None:
+    with pytest.raises(UsageError, match=rf"^\$TFT_MICRO_BATCHES_PER_GROUP.*`auto` or a whole number.*'{value}'$"):
+        resolve_settings({}, {"TFT_MICRO_BATCHES_PER_GROUP": value})
+
+
 def test_user_defined_batch_size_is_kept_even_if_too_small_for_the_number_of_groups() -> None:
     assert derive(replicas=16, batch=32) == DerivedBatchSize()
     assert derive(replicas=16, config="mine.toml") == DerivedBatchSize()
