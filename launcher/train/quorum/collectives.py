@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
+from launcher.train.exchange.message_sum import sum_words
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.quorum.step_messages import IntraGroupMessage
 
@@ -67,6 +68,13 @@ def max_over_ranks(*values: int, group: Any = None) -> list[int]:
     return largest
 
 
+def sum_over_ranks(words: torch.Tensor) -> None:
+    """Sum integers in host memory in place over this replica group's ranks, in a logarithmic number of rounds."""
+    group = dist.group.WORLD
+    gloo = group._get_backend(torch.device("cpu"))  # The group's own barrier would use NCCL on GPUs.
+    words.copy_(sum_words(words, group, lambda: gloo.barrier().wait()))
+
+
 def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:
     """Call ``find`` only on rank 0 of this replica group, and return its result on every rank of ``group``.
 
@@ -115,6 +123,6 @@ class CommitVote:
     def cast(self, agrees: bool) -> bool:
         """Vote with all ranks, and return True if all agree."""
         votes = torch.tensor([int(not agrees), *self._words])
-        dist.all_reduce(votes)
+        sum_over_ranks(votes)
         objections, *self._words = votes.tolist()
         return not objections

@@ -22,7 +22,7 @@ from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import torch
-from torch.distributed import AllreduceOptions, ReduceOp, Work
+from torch.distributed import ReduceOp, Work
 from torchft import Manager
 from torchft.manager import REPLICA_ID_KEY
 from torchft.process_group import ProcessGroup, ProcessGroupWrapper
@@ -240,7 +240,7 @@ class TrainerManager(FailFastManager):
         if self.errored():
             return
         try:
-            self.internals.process_group.allreduce([message], AllreduceOptions()).wait()
+            self.internals.process_group.sum_message(message)
         except Exception as error:
             self.internals.log_exception(f"could not sum a message across the replica groups: {error}")
             self.report_error(error)

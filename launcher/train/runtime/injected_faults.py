@@ -176,13 +176,21 @@ def add_pre_hook(cls: Any, name: str, hook: Callable[[], None]) -> None:
 
 
 def skip_next_all_reduce(*_: object) -> None:
-    """Patch ``torch.distributed.all_reduce`` so that this rank's next call through that attribute does nothing."""
+    """Make this rank skip the sum of its next commit vote or, in a user's script, its next ``dist.all_reduce``."""
     import torch.distributed as dist
 
-    original = dist.all_reduce
+    if "launcher.train.loop" in sys.modules:
+        _skip_next_call(sys.modules["launcher.train.quorum.collectives"], "sum_over_ranks")
+    else:
+        _skip_next_call(dist, "all_reduce")
 
-    def skip_once(*args: Any, **kwargs: Any) -> None:
-        """Restore the real all-reduce without calling it."""
-        dist.all_reduce = original
 
-    dist.all_reduce = skip_once
+def _skip_next_call(module: object, name: str) -> None:
+    """Patch a module's function so that the next call through that attribute does nothing."""
+    original = getattr(module, name)
+
+    def skip_once(*args: object, **kwargs: object) -> None:
+        """Restore the real function without calling it."""
+        setattr(module, name, original)
+
+    setattr(module, name, skip_once)
