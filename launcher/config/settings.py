@@ -217,7 +217,8 @@ class Settings(BaseModel):
     )
     trainer: Literal["kit", "torchtitan"] = setting(
         "kit",
-        "`kit` is the built-in trainer; `torchtitan` runs torchtitan's training step inside the built-in loop",
+        "`kit` is the built-in trainer; `torchtitan` runs torchtitan's training step inside the built-in loop. With "
+        "plain sbatch, `upstream` runs torchtitan's own program as a control",
         kinds=TRAINER_KINDS,
     )
     sums: Literal["exact", "float", "bfloat16", "float8"] = setting(
