@@ -54,6 +54,8 @@ def total_costs(nodes: int, assumed: Assumptions) -> dict[str, float]:
             costs[f"{network}, {batch} | Plain HSDP"] = lost_time.hsdp_loss(scenario)
             costs[f"{network}, {batch} | Replica groups"] = lost_time.replica_group_loss(scenario)
             if network == "InfiniBand":  # TCP always overlaps.
+                loss = lost_time.replica_group_loss(replace(scenario, has_auto_batch=True))
+                costs[f"{network}, {batch} | Replica groups, `auto`"] = loss
                 loss = lost_time.replica_group_loss(replace(scenario, overlaps=False))
                 costs[f"{network}, {batch} | Replica groups, no overlap"] = loss
     return costs
@@ -87,7 +89,8 @@ def print_tables(gpus: list[int], assumed: Assumptions) -> None:
         if step.micro_batches % step.groups:
             print(
                 f"\nOn {count} GPUs, {step.groups} replica groups cannot share the default {step.micro_batches} "
-                "micro-batches evenly, and their losses include the idle GPUs. --micro-batches-per-group avoids that."
+                "micro-batches evenly, and their losses include the idle GPUs. The `auto` rows avoid that with "
+                "--micro-batches-per-group auto."
             )
 
 
@@ -108,7 +111,7 @@ def print_break_even(assumed: Assumptions) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--gpus", default="16,64,256", help=f"comma-separated GPU counts, at {GPUS_PER_NODE} per node")
+    parser.add_argument("--gpus", default="16,56,64,256", help=f"comma-separated GPU counts, at {GPUS_PER_NODE} per node")
     parser.add_argument("--break-even", action="store_true", help="print the break-even sizes instead of the losses")
     for assumption in fields(Assumptions):
         description = f"{assumption.metadata['description']} (default: {assumption.default:g})"

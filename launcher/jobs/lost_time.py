@@ -13,10 +13,12 @@ from dataclasses import dataclass, field, replace
 
 from launcher.data.batch_schedule import elastic_size
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
+from launcher.data.step_layout import closest_even_share
 from launcher.extras.estimates.step_time import (
     BACKWARD_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
     INFINIBAND_GPU_BANDWIDTH,
+    TAIL_SECONDS,
     NetworkModel,
     StepCostModel,
 )
@@ -54,7 +56,8 @@ class Assumptions:
     queue: float = assume(0, "time until a replacement node is available")
     start: float = assume(5, "time from the start of a new job to its first step")
     again: float = assume(1, "time from a restart on the same nodes to the first step")
-    pause: float = assume(0.5, "total pause of the surviving replica groups when a group is lost and rejoins")
+    # The goodput benchmark's loss per failure, less the missing group's work, which the model counts separately.
+    pause: float = assume(0.49, "total pause of the surviving replica groups when a group is lost and rejoins")
     # On average, half of this interval is recomputed after a failure.
     checkpoints: float = assume(30, "checkpoint interval")
     save: float = assume(5, "seconds for which a checkpoint stops training; used only to tune the interval")
@@ -89,6 +92,8 @@ class Scenario:
     overlaps: bool = True
     is_elastic: bool = False
     """Whether the batch of replica groups shrinks while groups are missing."""
+    has_auto_batch: bool = False
+    """Whether ``--micro-batches-per-group auto`` adjusts the batch size."""
 
     @property
     def step(self) -> StepCostModel:
@@ -97,6 +102,8 @@ class Scenario:
         size = LARGE_GROUP_NODES if is_large else 1
         groups = self.nodes // size
         micro_batches = self.batch_factor * max(groups, DEFAULT_MICRO_BATCHES // size)
+        if self.has_auto_batch:
+            micro_batches = groups * closest_even_share(micro_batches, groups)
         return StepCostModel(
             groups=groups,
             micro_batches=micro_batches,
@@ -188,7 +195,7 @@ def hsdp_loss(scenario: Scenario, *, is_tuned: bool = False) -> float:
     step = scenario.step
     compute = step.total_compute_seconds / step.groups
     one_round = replace(step, micro_batches=step.groups, total_compute_seconds=step.groups * step.micro_batch_seconds)
-    return 1 - training * compute / (compute + one_round.transfer_seconds(scenario.network))
+    return 1 - training * compute / (compute + one_round.transfer_seconds(scenario.network) + TAIL_SECONDS)
 
 
 def replica_group_loss(scenario: Scenario, *, is_tuned: bool = False) -> float:

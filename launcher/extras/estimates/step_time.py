@@ -6,6 +6,7 @@ docs/guides/network.md gives the formula.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from launcher.data.step_layout import StepLayout, plan_layout
@@ -13,12 +14,12 @@ from launcher.data.step_layout import StepLayout, plan_layout
 #: Host time per step for which the built-in trainer leaves the GPU idle with Llama 3.1 8B, less that of plain HSDP. It
 #: is the largest such difference in ``benchmarks/results/step_cost.json``, rounded up to a millisecond.
 HOST_SECONDS = 0.006
-#: Assumed GPU time per step for the last bucket's transfer and the checks after it.
+#: Assumed GPU time per step for the last bucket's transfer and the gradient norm. Plain HSDP spends it too.
 TAIL_SECONDS = 0.005
 #: Assumed GPU time per byte of a node's gradients, for the sums and checksums during the backward pass. For 32 GB, each
 #: of eight GPUs reads and writes 35 GB in 13 ms, about half of which is assumed to delay the computation.
 SUM_SECONDS_PER_BYTE = 0.007 / 32e9
-#: Assumed time per hop of gloo's ring all-reduce, between nodes and within a node.
+#: Assumed time per hop of a small all-reduce, between nodes and within a node.
 NETWORK_HOP_SECONDS, LOCAL_HOP_SECONDS = 50e-6, 25e-6
 #: Bytes per second per GPU over InfiniBand (80% of the line rate), and per node over Ethernet. Ethernet is CPU-bound
 #: (docs/guides/network.md, "Step time formula"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
@@ -32,6 +33,11 @@ MAX_WAIT_FRACTION = 0.03
 SCALE_FACTORS = (2, 4, 8)
 #: Suggestions keep at least this many groups. With fewer, losing one costs too much throughput.
 MIN_GROUPS = 4
+
+
+def message_hops(members: int) -> int:
+    """Estimate the consecutive hops of `launcher.train.exchange.message_sum`: a barrier, and recursive doubling."""
+    return 2 * math.ceil(math.log2(members))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,10 +71,10 @@ class StepCostModel:
 
     @property
     def fixed_seconds(self) -> float:
-        """Time per gradient exchange that plain HSDP does not spend: host work, checks and two small all-reduces."""
+        """Time per gradient exchange for host work, the last transfer, checks and two small all-reduces."""
         local_hop = LOCAL_HOP_SECONDS if self.nodes_per_group == 1 else NETWORK_HOP_SECONDS
-        between_groups = 2 * (self.groups - 1) * NETWORK_HOP_SECONDS
-        within_group = 2 * (self.nodes_per_group * self.ranks_per_node - 1) * local_hop
+        between_groups = message_hops(self.groups) * NETWORK_HOP_SECONDS
+        within_group = message_hops(self.nodes_per_group * self.ranks_per_node) * local_hop
         return HOST_SECONDS + TAIL_SECONDS + SUM_SECONDS_PER_BYTE * self.gradient_bytes + between_groups + within_group
 
     @property

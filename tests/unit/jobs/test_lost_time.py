@@ -30,7 +30,7 @@ def read_percentages(output, label):
 
 
 def test_manual_contains_both_tables_that_lost_time_script_prints_by_default():
-    failures, totals = run_script().stdout.split("\n\n")
+    failures, totals, _ = run_script().stdout.split("\n\n")
     assert failures in PAGE.read_text()
     assert totals in PAGE.read_text()
 
@@ -56,18 +56,26 @@ def test_host_overhead_in_step_time_model_matches_step_cost_benchmark():
 
 @pytest.mark.torch
 def test_pauses_in_lost_time_model_match_goodput_benchmark():
-    from benchmarks.support.goodput_report import FAILURE_SHARES, losses
+    from benchmarks.support.goodput_report import FAILURE_SHARES
     from benchmarks.support.scaled_systems import ELASTIC, TWO_NODE_GROUPS
 
     runs = json.loads((REPOSITORY / "benchmarks" / "results" / "goodput.json").read_text())["runs"]
+
+    def pauses(system, failure):
+        return [
+            run["lost_seconds"][failure] - run.get("missing_group_seconds", {}).get(failure, 0)
+            for run in runs
+            if run["system"] == system.name and failure in run["lost_seconds"]
+        ]
+
     one_node, two_nodes = (
         sum(
-            share * mean(losses(runs, system.name, failure) or losses(runs, ELASTIC.name, failure)) / 60
+            share * mean(pauses(system, failure) or pauses(ELASTIC, failure)) / 60
             for failure, share in FAILURE_SHARES.items()
         )
         for system in (ELASTIC, TWO_NODE_GROUPS)
     )
-    assert (round(one_node, 1), round(two_nodes - one_node, 2)) == (Assumptions().pause, Assumptions().multinode)
+    assert (round(one_node, 2), round(two_nodes - one_node, 2)) == (Assumptions().pause, Assumptions().multinode)
 
 
 @pytest.mark.parametrize(("nodes", "is_affected"), [(32, False), (64, True)])
@@ -87,7 +95,7 @@ def test_estimated_lost_time_of_replica_groups_on_64_gpus_is_at_most_two_percent
 @pytest.mark.parametrize("flags", [["--failures=3000"], ["--queue=100000"], ["--ethernet=0.001", "--failures=500"]])
 def test_estimated_lost_time_stays_between_0_and_100_percent_for_extreme_inputs(flags):
     losses = [float(number) for number in re.findall(r"(-?[\d.]+)%", run_script("--gpus=16,256", *flags).stdout)]
-    assert len(losses) == 30
+    assert len(losses) == 34
     assert 0 <= min(losses) <= max(losses) <= 100
 
 
@@ -101,6 +109,20 @@ def test_lost_time_scenarios_use_all_nodes_and_give_each_group_a_micro_batch():
 def test_lost_time_model_counts_gpus_left_idle_by_an_uneven_batch():
     six, eight = (lost_time.replica_group_loss(Scenario(nodes=nodes, assumed=Assumptions())) for nodes in (6, 8))
     assert eight < 0.02 < 1 / 3 < six
+
+
+@pytest.mark.parametrize("is_elastic", [False, True])
+def test_auto_batch_loses_under_three_percent_with_2_to_64_groups_of_one_node(monkeypatch, is_elastic):
+    monkeypatch.setattr(lost_time, "LARGE_GROUP_NODES", 1)
+    run = Scenario(nodes=2, assumed=Assumptions(), gigabytes_per_second=320, has_auto_batch=True, is_elastic=is_elastic)
+    assert max(lost_time.replica_group_loss(replace(run, nodes=nodes)) for nodes in range(2, 65)) < 0.03
+
+
+def test_replica_groups_and_hsdp_lose_the_same_time_without_failures_and_the_kits_own_work(monkeypatch):
+    for name in ("HOST_SECONDS", "SUM_SECONDS_PER_BYTE", "NETWORK_HOP_SECONDS", "LOCAL_HOP_SECONDS"):
+        monkeypatch.setattr(step_time, name, 0)
+    scenario = Scenario(nodes=8, assumed=Assumptions(failures=0), gigabytes_per_second=320)
+    assert 0 < lost_time.hsdp_loss(scenario) == pytest.approx(lost_time.replica_group_loss(scenario))
 
 
 def test_lost_time_script_explains_the_cost_of_an_uneven_batch():

@@ -89,7 +89,7 @@ def test_duration_estimate_matches_the_speedup_table_in_the_manual(
     training = replace(TRAINING, steps=10_000)
     (single_group_hours,) = parse_hours(estimate(tmp_path, training, replicas=1)[0])
     times = [
-        parse_hours(estimate(tmp_path, training, replicas=nodes, **options)[0])[network_index] for nodes in (2, 4, 8)
+        parse_hours(estimate(tmp_path, training, replicas=nodes, **options)[0])[network_index] for nodes in (2, 4, 7, 8)
     ]
     assert [single_group_hours / duration for duration in times] == pytest.approx(
         [float(cell) for cell in cells.split(" | ")], abs=0.06
