@@ -111,7 +111,9 @@ def print_break_even(assumed: Assumptions) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--gpus", default="16,56,64,256", help=f"comma-separated GPU counts, at {GPUS_PER_NODE} per node")
+    parser.add_argument(
+        "--gpus", default="16,56,64,256", help=f"comma-separated GPU counts, at {GPUS_PER_NODE} per node"
+    )
     parser.add_argument("--break-even", action="store_true", help="print the break-even sizes instead of the losses")
     for assumption in fields(Assumptions):
         description = f"{assumption.metadata['description']} (default: {assumption.default:g})"

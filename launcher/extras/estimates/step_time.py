@@ -36,7 +36,7 @@ MIN_GROUPS = 4
 
 
 def message_hops(members: int) -> int:
-    """Estimate the consecutive hops of `launcher.train.exchange.message_sum`: a barrier, and recursive doubling."""
+    """Estimate the consecutive hops of `launcher.train.quorum.message_sum`: a barrier, and recursive doubling."""
     return 2 * math.ceil(math.log2(members))
 
 

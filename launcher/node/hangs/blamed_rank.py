@@ -37,6 +37,8 @@ NCCL_SUFFIX = " over NCCL"
 CROSS_REPLICA_PREFIX = "other groups "
 #: The launcher's source directory, which is the same on all nodes.
 LAUNCHER_SOURCE_DIR = f"{Path(__file__).parents[2]}/"
+#: The paths of the built-in trainer's code that waits for other ranks without a Python frame of torch.
+COMMUNICATION_CODE = (f"{LAUNCHER_SOURCE_DIR}train/exchange/", f"{LAUNCHER_SOURCE_DIR}train/quorum/message_sum.py")
 #: `RankSnapshot.trouble` of a rank that does not respond for an unknown reason. Its node may just be busy.
 UNRESPONSIVE = "does not answer"
 #: `RankSnapshot.trouble` of a rank whose process has exited.
@@ -170,7 +172,7 @@ def is_in_distributed_code(stack: Sequence[StackFrame]) -> bool:
         # For ``synchronize``, the caller shows why the rank is waiting for the GPU.
         if not is_stdlib(frame.file) and frame.function != "synchronize":
             is_library = is_site_package(frame.file) and re.search("/torch/distributed/|/torchft/", frame.file)
-            return bool(is_library) or frame.file.startswith(f"{LAUNCHER_SOURCE_DIR}train/exchange/")
+            return bool(is_library) or frame.file.startswith(COMMUNICATION_CODE)
     return False
 
 

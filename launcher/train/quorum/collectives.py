@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
-from launcher.train.exchange.message_sum import sum_words
+from launcher.train.quorum.message_sum import sum_words
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.quorum.step_messages import IntraGroupMessage
 

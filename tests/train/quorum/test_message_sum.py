@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 
 from launcher.common.system import wait_until
-from launcher.train.exchange.message_sum import sum_words
 from launcher.train.quorum.collectives import CommitVote
+from launcher.train.quorum.message_sum import sum_words
 from tests.support.exchange import MESSAGE_TIMEOUT_SECONDS, join_gloo_group, member_processes, receive_result
 from tests.support.rank_processes import run_on_ranks
 
