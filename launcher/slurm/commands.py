@@ -248,17 +248,17 @@ class Slurm:
             partition: Comma-separated partitions to include, "" for the default partition (which sinfo marks with an
                 asterisk), or None for all.
         """
-        result = self._run(["sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G"])
+        result = self._run(["sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G|%5E"])
         if "permission denied" in result.stderr:  # With PrivateData=nodes, only operators can list nodes.
             return []
 
         nodes: dict[str, Node] = {}
         for line in filter(None, _checked_stdout(result).splitlines()):
-            parts = [part.strip() for part in line.split("|")]
-            if len(parts) != 4:
+            parts = [part.strip() for part in line.split("|", 4)]
+            if len(parts) < 4:
                 raise QueryError(f"could not parse a line of sinfo output: {line!r}")
 
-            label, name, state, gres = parts
+            label, name, state, gres, *reason = parts
             partition_name = label.rstrip("*")
             is_selected = partition_name in partition.split(",") if partition else label[-1:] == "*"
             if partition is None or is_selected:
@@ -269,6 +269,7 @@ class Slurm:
                     gpus=count_gpus(gres),
                     gpu_types=gpu_types(gres),
                     partitions=(*others, partition_name),
+                    is_in_drill="".join(reason).lower() == "drill",
                 )
         return list(nodes.values())
 

@@ -121,6 +121,8 @@ class Node:
     gpu_types: tuple[str, ...] = ()
     """GPU type names defined by the site, such as ``h100``; empty if the GPUs have no type."""
     partitions: tuple[str, ...] = ()
+    is_in_drill: bool = False
+    """Whether the node is out of service for a reason that starts with ``drill``."""
 
     @property
     def is_up(self) -> bool:

@@ -525,11 +525,15 @@ class SuspendedEvent(GroupEvent, kind="suspended"):
 
 
 class NodeEvent(GroupEvent, kind="node"):
-    """Slurm reports a node as down or not responding. `silent` means that the node was cut off."""
+    """Slurm reports a node as down or not responding. `silent` means that the node was cut off.
+
+    `drill` means that an operator gave that as the reason.
+    """
 
     host: str
     state: str
     silent: bool = False
+    drill: bool = False
 
 
 # -- User commands ---------------------------------------------------------------------------

@@ -132,9 +132,8 @@ def training_metrics(state: RunState, *, is_halted: bool = False) -> dict[str, A
         tokens_per_second = round(speed * tokens, 1) or None
         steps_left = max(0, (state.last_step or 0) - state.step)
         if steps_left and not state.finished and not state.cancelled:
-            # The average lags behind the loss of a group.
-            is_reduced = 0 < len(state.members) < state.size
-            current = state.goodput.current_speed(0.0, state.quorum_since or 0.0) if is_reduced else None
+            # The average lags behind a slowdown or the loss of a group.
+            current = state.goodput.current_speed(0.0, state.quorum_since or 0.0)
             seconds_left = round(steps_left / (current or speed), 1)
 
     return {

@@ -133,13 +133,15 @@ def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Eve
         # If the node still reported the group's exit, the loss was not caused by the node being unreachable.
         was_cut_off = not bad_node.is_responding and incident.ended_at is None
         is_known = any(evidence.cause is Cause.NODE_UNREACHABLE for evidence in incident.evidence)
-        if not incident.host or (was_cut_off and not is_known):
+        reveals_drill = bad_node.is_in_drill and not incident.is_drill
+        if not incident.host or (was_cut_off and not is_known) or reveals_drill:
             yield NodeEvent(
                 t=status.queried_at,
                 replica=incident.replica,
                 host=bad_node.name,
                 state=bad_node.state,
                 silent=was_cut_off,
+                drill=bad_node.is_in_drill,
             )
 
 

@@ -18,6 +18,9 @@ class WeightLedger:
     """Number of (step, rank) pairs for which at least two replica groups reported a hash."""
     first_mismatch: tuple[int, int] | None = None
     """The first step and rank whose hashes differ."""
+    current_mismatch: tuple[int, int] | None = None
+    """The step and rank from which the hashes differ, or None once the groups of a later quorum agree."""
+    _mismatch_quorum_id: int | None = None
     ranks: int = 0
     """Number of ranks per replica group, or 0 if it is unknown."""
     _hashes: dict[int, dict[int, dict[int, tuple[int | None, str]]]] = field(default_factory=dict)
@@ -26,7 +29,7 @@ class WeightLedger:
     """The latest reported step of each (replica group, rank)."""
 
     def add(self, replica: int, step: int, rank: int, digest: str, quorum_id: int | None = None) -> bool:
-        """Record a hash, drop old or rolled-back ones, and return True only if it reveals the run's first mismatch.
+        """Record a hash, drop old or rolled-back ones, and return True only if it reveals a new mismatch.
 
         Only the members of one quorum must agree. Groups that trained a step separately heal when they meet.
         """
@@ -45,12 +48,18 @@ class WeightLedger:
             oldest = next(iter(self._hashes))
             del self._hashes[oldest]
 
-        if self.first_mismatch is not None or all(
-            quorum != quorum_id or other == digest for quorum, other in known.values()
-        ):
-            return False
-        self.first_mismatch = step, rank
-        return True
+        digests = [other for quorum, other in known.values() if quorum == quorum_id]
+        if len(set(digests)) > 1:
+            is_new = self.current_mismatch is None
+            self.current_mismatch = self.current_mismatch or (step, rank)
+            self.first_mismatch = self.first_mismatch or (step, rank)
+            self._mismatch_quorum_id = quorum_id
+            return is_new
+
+        is_later_quorum = (quorum_id or 0) > (self._mismatch_quorum_id or 0)
+        if self.current_mismatch and self.current_mismatch[1] == rank and is_later_quorum and len(digests) > 1:
+            self.current_mismatch = None
+        return False
 
     def clear_hashes(self, first_step: int = 0) -> None:
         """Discard the hashes from ``first_step`` on, because the groups will not reproduce the same weights."""

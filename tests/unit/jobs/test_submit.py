@@ -136,7 +136,7 @@ def slurm(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Ma
 
     monkeypatch.setattr(jobs, "Slurm", slurm_with)
     monkeypatch.setattr(new_tasks, "Slurm", slurm_with)
-    fake_run.on("sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G", out="main*|w0|idle|gpu:4\n")
+    fake_run.on("sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G|%5E", out="main*|w0|idle|gpu:4\n")
     fake_run.on("squeue")
     fake_run.on("sbatch", out="77\n")
     fake_run.on("scancel")
@@ -271,7 +271,7 @@ def test_dry_run_reports_sbatch_rejection(
 def test_dry_run_skips_cluster_checks_with_a_note_if_slurm_is_unreachable(
     make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun
 ) -> None:
-    fake_run.on("sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G", err="Unable to contact", code=1)
+    fake_run.on("sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G|%5E", err="Unable to contact", code=1)
     messages: list[str] = []
     preview_submission(make_settings(), {}, messages.append)
     assert any(line.startswith("partition, account and nodes were not checked: ") for line in messages)

@@ -64,6 +64,17 @@ def test_crash_or_failed_health_check_counts_against_node_only_after_run_trains_
     assert recorded_failures(state) == [("w0", expected)]
 
 
+def test_recorded_node_failure_is_retracted_once_slurm_shows_that_it_was_a_drill(tmp_path: Path) -> None:
+    run, state = Outputs(tmp_path).run_for_array(1), training_state()
+    run.path.mkdir(parents=True)
+    log = NodeFailureLog(run)
+    add_quorum(state, 112.0, 0, step=20)
+    for is_drill in (False, True):
+        add_event(state, 113.0, "node", 1, host="w1", state="down*", silent=True, drill=is_drill)
+        log.run_once(state)
+        assert ("w1" in run.node_failures.read_text()) != is_drill
+
+
 def test_no_node_failure_is_recorded_if_script_or_health_check_fails_on_every_node() -> None:
     assert (
         recorded_failures(command_state_after_failures(*["KeyError: 'x'"] * 5))
