@@ -39,6 +39,15 @@ tft_fail() {
     exit 2
 }
 
+# Succeed if the run in directory $1 is finished or cancelled. This lists the directory, because NFS caches misses.
+tft_has_ended() {
+    local file
+    for file in "$1"/*.json; do
+        case ${file##*/} in finished.json | ending.json) return 0 ;; esac
+    done
+    return 1
+}
+
 tft_replica_group() {
     trap '' USR1 USR2 # for the launcher: USR1 requests a move to another node, USR2 warns of the time limit
     if [ -z "${SLURM_ARRAY_JOB_ID:-}" ]; then
@@ -53,7 +62,9 @@ tft_replica_group() {
     # overwritten.
     [ -z "${SLURM_RESTART_COUNT:-}" ] || export ENROOT_FORCE_OVERRIDE=yes
     local run=${TFT_RUN:-tft-$SLURM_ARRAY_JOB_ID}
-    tft_keep_logs "${TFT_OUTPUTS:-outputs}/torchft/$run" "${run}_$SLURM_ARRAY_TASK_ID"
+    if [ -z "${TFT_RUN:-}" ] || ! tft_has_ended "${TFT_OUTPUTS:-outputs}/torchft/$run"; then
+        tft_keep_logs "${TFT_OUTPUTS:-outputs}/torchft/$run" "${run}_$SLURM_ARRAY_TASK_ID"
+    fi
     tft_activate
     local python code
     python=$(tft_python)

@@ -26,10 +26,19 @@ from launcher.cli.options import GroupedCommands
 from launcher.common.errors import KitError, UsageError
 from launcher.common.files import owner_hint
 
+#: The backspace keeps click from wrapping the lines that follow it.
+HELP = """Fault-tolerant pretraining on Slurm with torchft and torchtitan.
+
+\b
+launcher lighthouse up --detach
+sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh
+launcher monitor
+"""
+
 app = typer.Typer(
     name="launcher",
     cls=GroupedCommands,
-    help="Fault-tolerant pretraining on Slurm with torchft and torchtitan.",
+    help=HELP,
     epilog="The manual is in docs/. Run `launcher init docs` to copy it to the current directory.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,

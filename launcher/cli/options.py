@@ -59,8 +59,8 @@ SBATCH_FLAG_PATTERN = re.compile(
 #: Sections of `launcher --help`, with the core workflow first.
 COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
     "Core workflow": (
-        *("submit", "run", "status", "monitor", "logs"),
-        *("drill", "report", "dashboard", "cancel", "lighthouse"),
+        *("lighthouse", "monitor", "status", "logs", "drill"),
+        *("report", "dashboard", "cancel", "submit", "run"),
     ),
     "Setup": ("demo", "doctor", "gpu-check", "assets", "init", "sandbox"),
     "Managing runs": ("list", "scale", "move", "export", "upload"),

@@ -304,6 +304,11 @@ class Settings(BaseModel):
     time_limit: str = setting(
         "", "Slurm time limit, such as 1-00:00:00; it starts over after each requeue", "SBATCH_TIMELIMIT", "--time"
     )
+    replacements: Literal["on", "off"] = setting(
+        "on",
+        "submit a new task if a group is stuck on a failed node; `off` keeps the job IDs and waits for Slurm's requeue",
+        kinds=TORCHFT_KINDS,
+    )
     sbatch_flags: SbatchFlags = setting([], "additional sbatch flags", variable="")
     lines: Words = setting([], variable="")
     """Flags from the `#SBATCH` lines of the user's job script. All flags that the launcher sets override them."""

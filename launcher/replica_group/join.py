@@ -9,7 +9,8 @@ from functools import cache
 from pathlib import Path
 
 from launcher.checkpoints.run_files import has_trained, preserve_run_files
-from launcher.common.errors import UsageError
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.events.event_types import ExitEvent
 from launcher.common.events.launcher_log import log_error, log_line, record_event
 from launcher.common.files import exists_in_listing
@@ -32,6 +33,8 @@ from launcher.slurm.commands import Slurm
 
 #: Settings that a run inherits when it continues from another run's checkpoint.
 HARDWARE_SETTINGS = {"device", "gpus_per_node", "gpu_type", "partition"}
+#: Settings that a run inherits from the user's own run, and the variables in which Slurm reports them to a job.
+SLURM_REQUESTS = {"account": "SLURM_JOB_ACCOUNT", "partition": "SLURM_JOB_PARTITION", "qos": "SLURM_JOB_QOS"}
 #: Interval between searches for a lighthouse.
 POLL_INTERVAL_SECONDS = 1.0
 #: Packages whose versions the manifest records, if installed. A script may not need torchtitan.
@@ -86,6 +89,8 @@ def join_run(
         size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}
         _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm, check_setup)
     manifest = run.manifest()
+    if settings.run and run.has_ended() and not slurm.is_run_job(run, array):
+        raise UsageError(_ended_run_message(manifest))
     if manifest.uses_torchft and not run.has_ended():  # The task then exits, and another run may need the lighthouse.
         _claim_lighthouse(run, manifest, slurm)
     if settings.spare_nodes:
@@ -99,6 +104,13 @@ def join_run(
     if settings.run:
         slurm.adopt(run, array)
     return TaskContext(settings, _relative_to_cwd(run), manifest, replica, nodes, f"{array}_{replica}", slurm)
+
+
+def _ended_run_message(manifest: Manifest) -> str:
+    advice = f"run `{LAUNCHER} submit --resume {manifest.run}` to continue from its checkpoint"
+    if manifest.kind.is_user_code:
+        advice = "submit your script again"
+    return f"TFT_RUN names {manifest.run}, which has ended: unset TFT_RUN, and {advice}"
 
 
 def _relative_to_cwd(run: RunDir) -> RunDir:
@@ -189,6 +201,11 @@ def _create_run(
 
     is_without_torchft = settings.kind.has_own_environment and count == 1 and not settings.lighthouse
     settings = settings.model_copy(update={"replicas": 0 if is_without_torchft else count})
+    if profile := env.get("TFT_PROFILE"):
+        log_error(
+            f"warning: TFT_PROFILE={profile} does not apply to a plain sbatch. Use `{LAUNCHER} submit`, whose "
+            "--dry-run prints the profile as variables and sbatch flags"
+        )
     training = check_setup(settings)
     lighthouse: LighthouseRef = ("", None)
     if settings.uses_torchft:
@@ -197,9 +214,19 @@ def _create_run(
             settings, format_url(login, settings.lighthouse_port) if login else ""
         )
         folder.claim(run.array_job_id, training.method, slurm)
-    write_manifest(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""))
+    write_manifest(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""), _job_requests(env, slurm))
     for line in (*training.log_lines, *unused_settings.inapplicable_setting_warnings(settings, settings.kind)):
         log_line(line)
+
+
+def _job_requests(env: Mapping[str, str], slurm: Slurm) -> dict[str, str]:
+    """Return this task's account, partition, QOS and time limit, which may come from the flags of a plain sbatch."""
+    requests = {name: env[variable] for name, variable in SLURM_REQUESTS.items() if env.get(variable)}
+    with absorb("query the time limit, which a resume would inherit", KitError):
+        limit = slurm.job_fields(f"{env['SLURM_ARRAY_JOB_ID']}_{env['SLURM_ARRAY_TASK_ID']}").get("TimeLimit", "")
+        if limit[:1].isdigit():  # The other values mean that the job has no limit of its own.
+            requests["time_limit"] = limit
+    return requests
 
 
 def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, LighthouseDir]:
@@ -222,10 +249,16 @@ def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, Lig
 
 
 def write_manifest(
-    settings: Settings, training: PreflightResult, run: RunDir, lighthouse: LighthouseRef, user: str
+    settings: Settings,
+    training: PreflightResult,
+    run: RunDir,
+    lighthouse: LighthouseRef,
+    user: str,
+    job_requests: Mapping[str, str] | None = None,
 ) -> None:
     """Create the run directory and its manifest, unless one exists, and create the lighthouse's secret if needed."""
     url, folder = lighthouse
+    requests = settings.model_dump(include={*SLURM_REQUESTS, "time_limit"}, exclude_defaults=True)
     manifest = Manifest(
         **training.plan_fields(),
         run=run.name,
@@ -250,6 +283,8 @@ def write_manifest(
         nodes_per_group=settings.nodes_per_replica,
         fewest_nodes=settings.min_nodes,
         hardware=settings.model_dump(include=HARDWARE_SETTINGS, exclude_unset=True),
+        replacements=settings.replacements == "on",
+        slurm_requests={**requests, **(job_requests or {})},
         lighthouse=url,
         lighthouse_name=folder.path.name if folder else "",
         has_secret=bool(folder and folder.ensure_secret()),

@@ -52,6 +52,8 @@ class Manifest(Plan):
     """Step interval of the checkpoints that are never deleted from disk."""
     compare_every: int | None = None
     """Step interval of the silent data corruption check, 0 if it is disabled, or None in older manifests."""
+    replacements: bool = True
+    """Whether the guardian may submit a task with a new job ID instead of waiting for Slurm's requeue."""
     folder: str = ""
     """Path of the run directory when the run started."""
     submitted_by: str = ""
@@ -61,6 +63,8 @@ class Manifest(Plan):
     """The contents of the config file."""
     hardware: Mapping[str, Any] = field(default_factory=dict)
     """The settings that describe the hardware. `submit --resume` reuses them."""
+    slurm_requests: Mapping[str, str] = field(default_factory=dict)
+    """The account, partition, QOS and time limit by setting, which a resume by the same user reuses."""
 
     @property
     def kind(self) -> RunKind:

@@ -432,10 +432,10 @@ def settings_in_files(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_enabled(env: Mapping[str, str]) -> bool:
-    """Return True if W&B is not disabled, and either an API key is set or offline mode is selected."""
+    """Return True if W&B is not disabled, and an API key is set, WANDB_MODE is online, or the mode is offline."""
     if wandb_mode(env) == "disabled" or env.get("WANDB_DISABLED", "").lower() in ("true", "1", "yes"):
         return False
-    return is_offline(env) or bool(env.get("WANDB_API_KEY"))
+    return is_offline(env) or bool(env.get("WANDB_API_KEY")) or env.get("WANDB_MODE") == "online"
 
 
 def unused_login_warning(env: Mapping[str, str], is_configured: bool) -> str:
@@ -451,14 +451,9 @@ def unused_login_warning(env: Mapping[str, str], is_configured: bool) -> str:
     path = env.get("NETRC") or os.path.expanduser("~/.netrc")
     with contextlib.suppress(OSError, netrc.NetrcParseError):
         logins = netrc.netrc(path).hosts
-        if host := next((host for host in hosts if host in logins), None):
-            key = f"import netrc; print(netrc.netrc({path!r}).authenticators({host!r})[2])"
-            url_assignment = f"WANDB_BASE_URL={base_url} " if base_url else ""
-            return (
-                "this run does not log to W&B: the key that `wandb login` stored here is not passed to the nodes. "
-                "To enable logging, run: "
-                f'export {url_assignment}WANDB_API_KEY=$(python -I -c "{key}")'
-            )
+        if any(host in logins for host in hosts):
+            variables = f"WANDB_BASE_URL={base_url} WANDB_MODE=online" if base_url else "WANDB_MODE=online"
+            return f"this run does not log to W&B. To use the key from `wandb login`, run: export {variables}"
     return ""
 
 

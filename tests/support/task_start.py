@@ -47,6 +47,7 @@ def env(hostile_dir: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch)
 @pytest.fixture
 def join_task(fake_run: FakeRun) -> Callable[..., TaskContext]:
     fake_run.on("squeue")
+    fake_run.on("scontrol", "show", "job", out="JobId=51 TimeLimit=UNLIMITED")
     return lambda env, *script: join_run(env, Slurm(fake_run), check_setup, script)
 
 

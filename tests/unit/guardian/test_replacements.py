@@ -431,3 +431,8 @@ def test_task_is_not_replaced_if_another_job_depends_on_run(run: RunDir, fake_ru
     fake_run.on("squeue", out=f"{kind}:60_*(unfulfilled)\n")
     (message,) = run_guardian_once(run, fake_run, state_after_probe())
     assert "another job depends on this run" in message
+
+
+def test_run_without_replacements_waits_for_slurm() -> None:
+    for state in (state_with_silent_group(), state_after_probe()):
+        assert decide(with_manifest(state, replacements=False), 139.0, OLD_TASK) == []

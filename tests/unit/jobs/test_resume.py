@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 from dataclasses import replace
 from pathlib import Path
 
@@ -146,3 +147,15 @@ def test_resume_warns_only_while_the_old_run_is_active(tmp_path: Path) -> None:
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50_1", warnings.append)
     assert [f"cancel {run.cli_argument}`" in line for line in warnings] == [True]
     resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50", pytest.fail)
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_resume_keeps_settings_that_affect_the_result_and_the_users_own_slurm_requests(tmp_path, is_own) -> None:
+    requests = {"account": "team", "partition": "gpu", "qos": "low", "time_limit": "01:17:00"}
+    user = getpass.getuser() if is_own else "another"
+    run_with_checkpoints(
+        tmp_path, replace(MANIFEST, submitted_by=user, slurm_requests=requests, recorded={"sums": "bfloat16"})
+    )
+    settings = resolve_run_settings({"qos": "high"}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
+    expected = (requests if is_own else {}) | {"qos": "high", "sums": "bfloat16"}
+    assert settings.model_dump(include={*requests, "sums"}, exclude_defaults=True) == expected

@@ -34,7 +34,7 @@ def test_first_array_task_creates_run_manifest(
     assert (context.run.name, context.replica, context.nodes, context.task_id) == ("tft-50", 1, ("worker-1",), "50_1")
     assert (manifest.group_size, manifest.ranks_per_group, manifest.steps) == (4, 8, 77)
     assert set(manifest.versions) == {"torch", "torchft-nightly", "torchtitan"}
-    assert fake_run.calls == [("scontrol", "show", "config")], "the only query is for the cluster name"
+    assert fake_run.calls == [("scontrol", "show", "config"), ("scontrol", "show", "job", "50_1")]
 
 
 def test_later_array_task_reuses_run_manifest_without_repeating_preflight_checks(
@@ -173,3 +173,19 @@ def test_task_with_array_index_beyond_initial_group_count_may_join_run(
 def test_task_error_names_missing_training_script(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     with pytest.raises(UsageError, match=r"script not found: 'my train\.py'"):
         join_task(env, "my train.py")
+
+
+def test_plain_sbatch_records_its_slurm_requests_and_warns_about_a_profile(env, join_task, fake_run, capfd) -> None:
+    fake_run.on("scontrol", "show", "job", out="JobId=51 TimeLimit=01:17:00")
+    manifest = join_task(env | {"SLURM_JOB_ACCOUNT": "team", "SBATCH_ACCOUNT": "old", "TFT_PROFILE": "mine"}).manifest
+    assert manifest.slurm_requests == {"account": "team", "time_limit": "01:17:00"}
+    assert "TFT_PROFILE=mine does not apply to a plain sbatch" in capfd.readouterr().err
+
+
+def test_new_array_that_names_an_ended_run_fails_with_the_resume_command(env, join_task) -> None:
+    run = join_task(env).run
+    run.cancel_marker.touch()
+    files = set(run.path.rglob("*"))
+    with pytest.raises(UsageError, match=r"has ended: .* submit --resume tft-50`"):
+        join_task(env | {"TFT_RUN": "tft-50", "SLURM_ARRAY_JOB_ID": "61"})
+    assert set(run.path.rglob("*")) == files

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 import threading
 import time
@@ -70,7 +69,7 @@ def test_failed_or_hung_wandb_call_is_reported_without_blocking_the_caller(monke
     release.set()
 
 
-def test_warning_about_unused_wandb_login_gives_a_command_that_exports_the_saved_api_key(tmp_path: Path) -> None:
+def test_warning_about_unused_wandb_login_gives_a_command_that_enables_logging(tmp_path: Path) -> None:
     login = tmp_path / "netrc"
     env = {"NETRC": str(login), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     assert not unused_login_warning(env, is_configured=False)
@@ -78,10 +77,9 @@ def test_warning_about_unused_wandb_login_gives_a_command_that_exports_the_saved
     login.write_text("machine api.wandb.ai\n  login user\n  password secret\n")
     warning = unused_login_warning(env, is_configured=False)
     assert "secret" not in warning
-    command = f"{warning.partition('To enable logging, run: ')[2]}; echo $WANDB_API_KEY"
-    assert (
-        subprocess.run(["sh", "-c", command], env=env, capture_output=True, text=True, check=True).stdout == "secret\n"
-    )
+    assert warning.endswith("export WANDB_MODE=online")
+    assert is_enabled({**env, "WANDB_MODE": "online"})
+    assert not unused_login_warning({**env, "WANDB_MODE": "online"}, is_configured=False)
 
     assert not unused_login_warning(env, is_configured=True)
     for name, text in {"WANDB_API_KEY": "k", "WANDB_MODE": "disabled", "WANDB_BASE_URL": "https://wandb.other"}.items():
@@ -118,7 +116,7 @@ def test_warning_about_unused_wandb_login_exports_the_url_of_a_self_hosted_serve
     env = {"NETRC": str(login), "WANDB_CONFIG_DIR": str(tmp_path)}
     assert not unused_login_warning(env, is_configured=False)
     (tmp_path / "settings").write_text("[default]\nbase_url = https://wandb.example.org:8443\n")
-    assert "export WANDB_BASE_URL=https://wandb.example.org:8443 WANDB_API_KEY=" in unused_login_warning(
+    assert "export WANDB_BASE_URL=https://wandb.example.org:8443 WANDB_MODE=online" in unused_login_warning(
         env, is_configured=False
     )
 
