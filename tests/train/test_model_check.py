@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.setting_layers import resolve_settings
 from launcher.preflight import torchtitan_check
+from tests.support.data_files import write_tokens
 from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
 from tests.support.paths import REPOSITORY
 
@@ -183,3 +185,30 @@ def test_model_check_subprocess_reports_problems_and_missing_torch(
     (tmp_path / "torch" / "__init__.py").write_text("raise ModuleNotFoundError('there is no torch')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     assert "there is no torch" in torchtitan_check.run_model_check(settings, [], 2).note
+
+
+def test_custom_data_loader_and_wrong_document_masks_produce_warnings(
+    check_on_8_ranks: Callable[..., dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    from torchtitan.protocols import train_spec
+
+    write_tokens(tmp_path / "a", [5, 1], [5, 2])
+    data = f"--training.dataset_path={tmp_path}"
+    assert check_on_8_ranks(*SMALL_LLAMA, data)["note"] == ""
+    spec = replace(train_spec.get_train_spec("llama3"), build_dataloader_fn=list)
+    monkeypatch.setitem(train_spec._extra_train_specs, "llama3", spec)
+    loader, mask = check_on_8_ranks("--model.flavor=debugmodel_flex_attn", data)["note"].splitlines()
+    assert "ignores build_dataloader_fn in" in loader
+    assert "end with another token" in mask
+
+
+def test_rejection_of_larger_rope_theta_explains_how_to_extend_context(
+    check_on_8_ranks: Callable[..., dict[str, Any]], tmp_path: Path
+) -> None:
+    flags = (f"--checkpoint.initial_load_path={tmp_path}", "--model.sizes.rope_theta=2e6", "--model.sizes.n_layers=1")
+    published = {**LLAMA_1B_CONFIG, "num_hidden_layers": 1}
+    write_model(tmp_path, published)
+    (problem,) = check_on_8_ranks(*flags, config="llama3.2-1b.toml")["problems"]
+    assert "To extend the context" in problem
+    write_model(tmp_path, {**published, "rope_theta": 2e6})
+    assert not check_on_8_ranks(*flags, config="llama3.2-1b.toml")["problems"]

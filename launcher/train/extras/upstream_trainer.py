@@ -125,7 +125,7 @@ class UpstreamModel(TitanModel):
         for part in self.parts:
             self._configure_fsdp_reduction(part)
         self.optimizer = trainer.optimizers
-        self._lr_lambda = trainer.lr_schedulers.schedulers[0].lr_lambdas[0]
+        self._init_schedules(trainer.lr_schedulers.schedulers)
         self._init_optimizer_state()
 
     def train_step(

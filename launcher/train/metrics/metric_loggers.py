@@ -19,6 +19,7 @@ from typing import Any
 from launcher.common.events.event_types import MetricsEvent
 from launcher.config.config_type import JobConfig
 from launcher.run.wandb_run import WandbRun, run_identity_env
+from launcher.train.metrics.callbacks import CommittedStep, collect_metrics
 from launcher.train.metrics.step_timer import StepTiming
 from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.runtime.async_writer import FLUSH_TIMEOUT_SECONDS
@@ -84,7 +85,8 @@ class MetricLoggers:
 
         busy = round(statistics.mean(self._compute_seconds), 6) if self._compute_seconds else None
         self._compute_seconds.clear()
-        processor.log(step, loss, loss, norm, {"lr": rate, "replica_groups": groups})
+        custom = collect_metrics(CommittedStep(step=step, loss=loss, model_parts=self._model.parts))
+        processor.log(step, loss, loss, norm, {**custom, "lr": rate, "replica_groups": groups})
 
         if self._recorder.rank == 0:
             self._recorder.record(

@@ -18,8 +18,10 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from launcher.checkpoints.hf_model import has_safetensors
+from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.data.batches import count_micro_batches
@@ -29,12 +31,15 @@ from launcher.train.gradients.ordered_fsdp import use_ordered_reduce_scatter
 from launcher.train.gradients.prepared_update import PreparedUpdate, can_prepare
 from launcher.train.gradients.shards import unwrap_float8
 from launcher.train.models import memory_estimate
+from launcher.train.models.optimizer_state import PACKED_KEY, AdamState, CustomState, track_state
+from launcher.train.models.optimizer_trial import find_rank_specific_state, take_trial_steps, uncarried_state_error
 
 
 class ReplicaModel(ABC):
     """One rank's share of a model and its optimizer.
 
-    A subclass sets the attributes below, calls `_init_optimizer_state` and implements the abstract methods.
+    A subclass sets the attributes below, calls `_init_schedules` and `_init_optimizer_state`, and implements the
+    abstract methods.
     """
 
     config: JobConfig
@@ -55,8 +60,6 @@ class ReplicaModel(ABC):
     """This rank's modules: the full model, or this rank's pipeline stages."""
     optimizer: Any
     """torchtitan's optimizer container, which lists the torch optimizers in ``optimizers``."""
-    _lr_lambda: Callable[[int], float]
-    """Returns the learning rate multiplier for a step."""
     _expert_counts_name = "tokens_per_expert"
     """Name of the buffer in which a mixture-of-experts layer counts the tokens that it routes to each expert."""
 
@@ -68,6 +71,9 @@ class ReplicaModel(ABC):
         self._gradient_buffers: Sequence[torch.Tensor] = ()
         self._updates: list[PreparedUpdate] = []
         """See `prepare_update`."""
+        self._schedules: list[Callable[[int], float]] = []
+        """For each parameter group, the function that returns the learning rate multiplier of a step."""
+        self._optimizer_states: list[AdamState | CustomState] = []
 
     def _init_parallel_ranks(self, data: Any, tensor: Any) -> None:
         """Set this rank's position from the data and tensor parallel device meshes. An unused mesh is None."""
@@ -125,20 +131,67 @@ class ReplicaModel(ABC):
         if self.config.debug.ordered_sums:
             use_ordered_reduce_scatter(part)
 
-    def _init_optimizer_state(self) -> None:
-        """Create zeroed optimizer state with a dummy step, which leaves the learning rates at 0.
+    def _init_schedules(self, schedulers: Iterable[LRScheduler]) -> None:
+        """Keep each parameter group's schedule, or raise `RankExit` if one is not a function of the step alone."""
+        functions = {each.optimizer: each.lr_lambdas for each in schedulers if isinstance(each, LambdaLR)}
+        for optimizer in self.optimizer.optimizers:
+            if optimizer not in functions:
+                raise RankExit(
+                    f"error: the optimizer {type(optimizer).__name__} has no LambdaLR scheduler. Use one, because "
+                    "heals and resumes compute the learning rate from the step",
+                    Cause.ARGUMENTS,
+                )
+            self._schedules += functions[optimizer]
 
-        A heal needs these tensors to fill.
+    def _init_optimizer_state(self) -> None:
+        """Create the tensors that a heal fills, without affecting later steps. All ranks must call this.
+
+        This leaves the learning rates at 0. It raises `RankExit` if a custom optimizer's state cannot be carried.
         """
-        self.set_learning_rate(None)
-        for parameter in self.parameters():
-            if parameter.requires_grad:
-                parameter.grad = torch.zeros_like(parameter)
-        self.optimizer.step()
+        self._optimizer_states = [track_state(optimizer) for optimizer in self.optimizer.optimizers]
+        if self._custom_states:
+            self._try_custom_optimizer()
+            self.set_learning_rate(None)
+        else:
+            self.set_learning_rate(None)
+            for parameter in self.parameters():
+                if parameter.requires_grad:
+                    parameter.grad = torch.zeros_like(parameter)
+            self.optimizer.step()
+            self._reset_optimizer()
+
+    @property
+    def _custom_states(self) -> list[CustomState]:
+        return [state for state in self._optimizer_states if isinstance(state, CustomState)]
+
+    def _reset_optimizer(self) -> None:
         self.optimizer.zero_grad()
-        for _, value in self._optimizer_state():
-            if isinstance(value, torch.Tensor):
-                value.zero_()
+        for state in self._optimizer_states:
+            state.reset()
+
+    def _try_custom_optimizer(self) -> None:
+        """Take the same trial steps twice. Different results reveal state that a reset, and thus a heal, misses."""
+        weights = [*self.parameters(), *(buffer for _, buffer in self._buffers())]
+
+        def step() -> None:
+            for optimizer in self.optimizer.optimizers:
+                for group in optimizer.param_groups:
+                    group["lr"] = float(group["initial_lr"])
+            self.optimizer.step()
+
+        first_result = take_trial_steps(weights, step)
+        if name := find_rank_specific_state(self._optimizer_state()):
+            raise uncarried_state_error(f"the optimizer state {name} differs between ranks but is not a DTensor")
+        for state in self._custom_states:
+            if state.problem:
+                raise uncarried_state_error(state.problem)
+        self._reset_optimizer()
+        if take_trial_steps(weights, step) != first_result:
+            raise uncarried_state_error("the optimizer has state outside optimizer.state, or is not deterministic")
+        self._reset_optimizer()
+        for state in self._custom_states:
+            state.end_trial()
+        self.on_weights_changed()
 
     # -- State -----------------------------------------------------------------------------------
 
@@ -156,17 +209,17 @@ class ReplicaModel(ABC):
         """Iterate over the names and tensors of this rank's module buffers."""
         return (named for part in self.parts for named in part.named_buffers())
 
-    def _optimizer_state(self) -> Iterator[tuple[str, Any]]:
-        """Yield the name and value of each per-parameter optimizer state entry."""
+    def _optimizer_state(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield each tensor of the optimizer state with its name."""
         for part in self.parts:
             for name, parameter in part.named_parameters():
-                for optimizer in self.optimizer.optimizers:
-                    for key, value in optimizer.state.get(parameter, {}).items():
+                for state in self._optimizer_states:
+                    for key, value in state.tensors(parameter).items():
                         yield f"{canonical_name(name)}.{key}", value
 
     def state(self) -> list[torch.Tensor]:
         """Return the live parameters, buffers, optimizer state and extra state, in the same order in every group."""
-        moments = [value for _, value in self._optimizer_state() if isinstance(value, torch.Tensor)]
+        moments = [value for _, value in self._optimizer_state()]
         buffers = [buffer for _, buffer in self._buffers()]
         return [*self.parameters(), *buffers, *moments, *self.extra_state()]
 
@@ -258,17 +311,35 @@ class ReplicaModel(ABC):
         elif self._extra_named_state and self._extra_named_state.keys() - checkpoints.tensor_names(checkpoint):
             # The checkpoint was saved with a different training method.
             state = {name: tensor for name, tensor in state.items() if name not in self._extra_named_state}
+        packed = {name for name in state if name.endswith(f".{PACKED_KEY}")}
+        if packed and packed.isdisjoint(checkpoints.tensor_names(checkpoint)):
+            state = {name: tensor for name, tensor in state.items() if name not in packed}
+            self._load_unpacked_values(checkpoint)
         checkpoints.load(state, checkpoint)
         self.on_weights_changed()
         return int(state.get("step", 0)), int(state.get("data", 0))
+
+    def _load_unpacked_values(self, checkpoint: Path) -> None:
+        """Load a custom optimizer's Python values from the separate entries that versions up to 1.9 saved."""
+        saved = checkpoints.VerifyingReader(checkpoint).read_values("optimizer.")
+        parameters = {canonical_name(name): each for part in self.parts for name, each in part.named_parameters()}
+        for state in self._custom_states:
+            for name, parameter in parameters.items():
+                for key in state.value_keys(parameter):
+                    entry = f"optimizer.{name}.{key}"
+                    if entry not in saved:
+                        advice = "use the optimizer that saved it, or load only its weights with --from"
+                        raise RankExit(f"error: {checkpoint} lacks {entry}: {advice}", Cause.ARGUMENTS)
+                    state.optimizer.state[parameter][key] = saved[entry]
+            state.pack()
 
     # -- Optimizer step --------------------------------------------------------------------------
 
     def set_learning_rate(self, step: int | None) -> float:
         """Set the learning rates for ``step``, or to 0 if it is None. Return the first parameter group's rate."""
-        factor = 0.0 if step is None else self._lr_lambda(step)
         groups = [group for optimizer in self.optimizer.optimizers for group in optimizer.param_groups]
-        for group in groups:
+        for group, schedule in zip(groups, self._schedules, strict=True):
+            factor = 0.0 if step is None else schedule(step)
             group["lr"] = float(group["initial_lr"] * factor)
         return float(groups[0]["lr"])
 
@@ -294,7 +365,8 @@ class ReplicaModel(ABC):
         """
         self.discard_update()
         self._gradient_buffers = gradient_buffers
-        self._updates = [PreparedUpdate(each) for each in self.optimizer.optimizers if can_prepare(each)]
+        optimizers = [state.optimizer for state in self._optimizer_states if isinstance(state, AdamState)]
+        self._updates = [PreparedUpdate(each) for each in optimizers if can_prepare(each)]
 
     def discard_update(self) -> None:
         """Undo `prepare_update`, if it was called, and release its references to the step's gradients."""

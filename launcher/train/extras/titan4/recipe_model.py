@@ -74,7 +74,7 @@ class TitanModel(ReplicaModel):
             self.module.lm_head.weight.register_post_accumulate_grad_hook = self._deferred_grad_hooks.append
 
         self.optimizer = self.engine.optim.optimizers
-        self._lr_lambda = self.engine.optim.lr_schedulers.schedulers[0].lr_lambdas[0]  # shared by all optimizers
+        self._init_schedules(self.engine.optim.lr_schedulers.schedulers)
         self._init_optimizer_state()
 
         _, self._eos_id = mix.boundary_token_ids(config.training.dataset, config.training.dataset_path) or (None, None)

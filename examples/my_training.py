@@ -1,0 +1,108 @@
+"""A custom model, the Muon optimizer and an extra metric for the built-in trainer.
+
+    launcher submit --replicas 2 -- --experimental.custom_import examples.my_training --model.name capped_llama
+
+See docs/guides/extending.md for details.
+"""
+
+# mypy: allow-subclassing-any, allow-untyped-decorators
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor, distribute_tensor
+from torchtitan.components.optimizer import OptimizersContainer
+from torchtitan.config.job_config import Optimizer as OptimizerConfig
+from torchtitan.models.llama3 import Transformer
+from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
+
+from launcher.train.metrics.callbacks import CommittedStep, after_step
+
+LOGIT_CAP = 30.0
+
+
+class CappedLlama(Transformer):
+    """A Llama whose logits saturate at `LOGIT_CAP`."""
+
+    def forward(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        result: torch.Tensor = super().forward(*args, **kwargs)
+        if self.output is None:  # A pipeline stage other than the last one.
+            return result
+        return LOGIT_CAP * torch.tanh(result / LOGIT_CAP)
+
+
+def gather(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the full tensor. If it is sharded, all ranks must call this."""
+    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+
+
+def orthogonalize(matrix: torch.Tensor) -> torch.Tensor:
+    """Bring the singular values close to 1 with Muon's Newton-Schulz iteration."""
+    if matrix.shape[0] > matrix.shape[1]:
+        return orthogonalize(matrix.T).T
+    matrix = matrix / (matrix.norm() + 1e-7)
+    for _ in range(5):
+        gram = matrix @ matrix.T
+        matrix = 3.4445 * matrix + (2.0315 * gram @ gram - 4.775 * gram) @ matrix
+    return matrix
+
+
+class Muon(torch.optim.Optimizer):
+    """Updates ``matrices`` with Muon, and the other parameters with AdamW."""
+
+    def __init__(self, parameters: Iterable[nn.Parameter], matrices: set[nn.Parameter], **options: float) -> None:
+        weights = list(parameters)
+        groups = [
+            {"params": [weight for weight in weights if weight in matrices], "use_muon": True},
+            {"params": [weight for weight in weights if weight not in matrices], "use_muon": False},
+        ]
+        super().__init__(groups, options)
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for group in self.param_groups:
+            compute_update = muon_update if group["use_muon"] else adam_update
+            for weight in group["params"]:
+                update = compute_update(weight.grad, self.state[weight], group)
+                weight.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
+
+
+def muon_update(gradient: torch.Tensor, state: dict[str, Any], group: dict[str, Any]) -> torch.Tensor:
+    if not state:
+        state["momentum"] = torch.zeros_like(gradient)
+    state["momentum"].lerp_(gradient, 1 - group["momentum"])
+    update = orthogonalize(gather(gradient.lerp(state["momentum"], group["momentum"])))
+    update *= 0.2 * max(update.shape) ** 0.5  # This matches the size of AdamW's updates, so one rate suits both.
+    if isinstance(gradient, DTensor):
+        return distribute_tensor(update, gradient.device_mesh, gradient.placements, src_data_rank=None)
+    return update
+
+
+def adam_update(gradient: torch.Tensor, state: dict[str, Any], group: dict[str, Any]) -> torch.Tensor:
+    if not state:
+        state.update(step=0, mean=torch.zeros_like(gradient), square=torch.zeros_like(gradient))
+    state["step"] += 1
+    mean = state["mean"].lerp_(gradient, 1 - group["beta1"]) / (1 - group["beta1"] ** state["step"])
+    square = state["square"].lerp_(gradient.square(), 1 - group["beta2"]) / (1 - group["beta2"] ** state["step"])
+    return torch.div(mean, square.sqrt() + group["eps"])
+
+
+def build_muon(parts: list[nn.Module], config: OptimizerConfig, *_: object) -> OptimizersContainer[Muon]:
+    matrices = {weight for part in parts for weight in part.get_submodule("layers").parameters() if weight.ndim == 2}
+    options = {name: getattr(config, name) for name in ("lr", "beta1", "beta2", "eps", "weight_decay")}
+    return OptimizersContainer(parts, Muon, {"matrices": matrices, "momentum": 0.95, **options})
+
+
+register_train_spec(
+    "capped_llama", replace(get_train_spec("llama3"), model_cls=CappedLlama, build_optimizers_fn=build_muon)
+)
+
+
+@after_step
+def log_weight_norm(step: CommittedStep) -> dict[str, float]:
+    """Return the norm of all weights or, in a pipeline, of this rank's stages."""
+    norms = [gather(weight.norm()) for part in step.model_parts for weight in part.parameters()]
+    return {"weight_norm": float(torch.stack(norms).norm())}

@@ -1,0 +1,90 @@
+"""A run that starts from a transformers model trains and exports what transformers itself would."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.checkpoints.export_defaults import ExportDefaults
+from tests.support.hf_models import ROPE
+from tests.support.short_training import STEPS
+
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
+
+
+def export(instance: Any, folder: Path) -> Path:
+    from launcher.train.export import export_model
+    from launcher.train.titan import ADAPTER
+
+    export_model(ADAPTER, instance._config, folder / f"run/checkpoint/step-{STEPS}", folder / "out", ExportDefaults())
+    return folder / "out"
+
+
+@pytest.mark.release
+def test_losses_gradient_norms_and_exported_logits_match_training_with_transformers(
+    trainer: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The model has grouped-query attention and scaled RoPE, and steps use clipping, weight decay and a schedule."""
+    import torch
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    config = LlamaConfig(
+        vocab_size=2048,
+        hidden_size=64,
+        intermediate_size=96,
+        num_hidden_layers=2,
+        num_attention_heads=4,
+        num_key_value_heads=2,
+        rms_norm_eps=1e-5,
+        initializer_range=0.1,
+        rope_parameters={**ROPE, "rope_type": "llama3", "rope_theta": 100.0, "original_max_position_embeddings": 32},
+    )
+    reference = LlamaForCausalLM(config)
+    reference.save_pretrained(tmp_path / "initial")
+    sizes = {"hidden_dim": 96, "n_kv_heads": 2, "rope_theta": 100, "rope_factor": 32, "rope_original_length": 32}
+    instance = trainer(
+        *(f"--model.sizes.{name}={value}" for name, value in sizes.items()),
+        f"--checkpoint.initial_load_path={tmp_path}/initial",
+        "--checkpoint.enable",
+        "--optimizer.eps=1e-6",
+    )
+    instance.run()
+
+    events = map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines())
+    metrics = [event for event in events if event["kind"] == "metrics"]
+    optimizer = torch.optim.AdamW(reference.parameters(), betas=(0.9, 0.95), eps=1e-6, weight_decay=0.1)
+    *batches, unseen = torch.from_numpy(instance._batches._samples.batch(0, 6 * (STEPS + 1))).split(6)
+    for batch, rate, logged in zip(batches, (4e-4, 8e-4, 8e-4, 4e-4), metrics, strict=True):
+        loss = reference(batch, labels=batch).loss
+        loss.backward()
+        norm = torch.nn.utils.clip_grad_norm_(reference.parameters(), 1.0)
+        assert norm > 1, "the gradient should be clipped"
+        assert (logged["loss"], logged["grad_norm"]) == pytest.approx((loss.item(), norm.item()), rel=1e-5)
+        optimizer.param_groups[0]["lr"] = rate
+        optimizer.step()
+        optimizer.zero_grad()
+
+    exported = LlamaForCausalLM.from_pretrained(export(instance, tmp_path))
+    torch.testing.assert_close(exported(unseen).logits, reference(unseen).logits, atol=1e-4, rtol=0)
+
+
+def test_export_names_module_that_was_edited_after_training(
+    trainer: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    module = tmp_path / "edited_flavors.py"
+    module.write_text("ROPE_THETA = 1e4")
+    monkeypatch.syspath_prepend(tmp_path)
+    instance = trainer("--checkpoint.enable", "--experimental.custom_import=edited_flavors")
+    instance.run()
+    export(instance, tmp_path)
+    assert "changed since" not in capsys.readouterr().err
+
+    module.write_text("ROPE_THETA = 2e6")
+    monkeypatch.setattr("launcher.train.runtime.rank_signature._module_hashes", {})  # An export is a new process.
+    export(instance, tmp_path)
+    assert "was saved: module edited_flavors" in capsys.readouterr().err
