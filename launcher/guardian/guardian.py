@@ -35,7 +35,7 @@ from launcher.monitor.state.snapshot import Snapshot
 from launcher.monitor.watcher import Watcher, maintain_replay_cache
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
-from launcher.run.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
+from launcher.run.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS, write_heartbeat
 from launcher.slurm.commands import Slurm
 from launcher.slurm.new_tasks import has_run_environment, submit_replacements, submit_through_peer
 from launcher.slurm.run_jobs import forget_purged_jobs
@@ -138,7 +138,7 @@ class Guardian:
         if time.time() >= self._next_heartbeat_at:
             self._next_heartbeat_at = time.time() + HEARTBEAT_INTERVAL_SECONDS
             with absorb("update the guardian's heartbeat", OSError):
-                os.utime(self._run.guardian_lock)
+                write_heartbeat(self._run, reaches_slurm=not snapshot.slurm.problem)
         # Report these problems through the event file, which all monitors read, including the one in this process.
         for problem in self._after_checkpoint.run_once(snapshot.state.checkpoint_steps):
             event = AfterCheckpointEvent(t=round(time.time(), 3), problem=problem)

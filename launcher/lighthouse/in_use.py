@@ -43,7 +43,8 @@ def stop_warning(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
     if address is None or is_known_dead(address) or not (use := _describe_use(folder, outputs, slurm)):
         return ""
     host, port = parse_url(address.url)
-    flags = shlex.join(["--name", folder.name, "--host", host, "--port", str(port), "--outputs", str(outputs.root)])
+    endpoint = [] if folder.is_hosted() else ["--host", host, "--port", str(port)]
+    flags = shlex.join(["--name", folder.name, *endpoint, "--outputs", str(outputs.root)])
     return (
         f"{use}. Without the lighthouse and its guardian, the run cannot recover from a failure. To restore "
         f"them, run `{LAUNCHER} lighthouse up --detach {f'{flags} {folder.options()}'.strip()}`"

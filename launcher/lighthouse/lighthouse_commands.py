@@ -15,6 +15,7 @@ from launcher.common.network import advertised_host, describe_port_holder
 from launcher.common.project_paths import SLURM_LOGS, clone_root, lighthouse_job_command
 from launcher.common.system import Echo
 from launcher.config import cli_defaults
+from launcher.config.setting_layers import without_job_variables
 from launcher.lighthouse import guardian_process, in_use
 from launcher.lighthouse.client import format_url, parse_url, status_problem
 from launcher.lighthouse.process import check_name_ownership, early_exit_risk, start_lighthouse
@@ -70,7 +71,8 @@ def bring_up(
             echo(message)
             return
     if detach:
-        address = start_lighthouse([*argv, f"--port={port}"], folder)
+        # A job around this shell is no lighthouse job, so its end must not count as a deliberate stop.
+        address = start_lighthouse([*argv, f"--port={port}"], folder, without_job_variables(os.environ))
         if is_fallback_port:
             echo(f"port {DEFAULT_PORT} is taken by {describe_port_holder(DEFAULT_PORT)}; using the next free port")
         echo(f"lighthouse up at {address.url} (pid {address.pid})")
@@ -152,7 +154,7 @@ def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> I
     """Yield the warnings to show when the lighthouse in ``folder`` is started.
 
     One warns that the lighthouse may be killed early. The others name this user's active runs whose own lighthouse is
-    down, because those runs will not switch to the new one.
+    down or was taken over, because those runs will not switch to the new one.
     """
     if why := early_exit_risk():
         yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job_command()}`)"
@@ -161,14 +163,18 @@ def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> I
     for other in map(LighthouseDir, sorted(outputs.lighthouses.glob("*/"))):
         with contextlib.suppress(KitError, OSError):
             number, address = other.current_claim().run, other.address()
-            if other.path == folder.path or number is None or (address and not other.reachability_problem(address.url)):
+            if other.path == folder.path or number is None:
+                continue
+            is_up = address is not None and not other.reachability_problem(address.url)
+            if is_up and not other.is_hosted():
                 continue
             run = outputs.run_for_array(number)
             if run.other_owner or not other.latest_generation() or exists_in_listing(run.finished):
                 continue
             if any(job.is_active for job in slurm.tasks(run)):
+                situation = "hosts its own lighthouse" if is_up else "has lost its lighthouse"
                 yield (
-                    f"{run.name} has lost its lighthouse and will not use this one. To reconnect it, run `{LAUNCHER} "
+                    f"{run.name} {situation} and will not use this one. To reconnect it, run `{LAUNCHER} "
                     f"lighthouse down`, then `{LAUNCHER} lighthouse up --detach --name {other.name}`"
                 )
 

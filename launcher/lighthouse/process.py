@@ -10,12 +10,14 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import probe_disk_full
 from launcher.common.import_paths import module_argv
 from launcher.common.system import CommandRunner, run, start_detached, wait_until
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
+from launcher.slurm.commands import Slurm
 
 #: Timeout for a new lighthouse to start serving.
 START_TIMEOUT_SECONDS = 30.0
@@ -92,8 +94,15 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
             output or a diagnosis. This is a UsageError if the supervisor exited with one.
     """
     command = [*module_argv("launcher"), *(arg for arg in args if arg != "--detach")]
+    return start_supervisor(command, folder, folder.supervisor_log, env)
+
+
+def start_supervisor(
+    command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None
+) -> Address:
+    """Run a supervisor's ``command`` in the background, with the results that `start_lighthouse` describes."""
     folder.path.mkdir(parents=True, exist_ok=True)
-    with folder.supervisor_log.open("ab") as log:
+    with log_path.open("ab") as log:
         log_offset = log.tell()
         process = start_detached(command, log, env)
 
@@ -110,7 +119,7 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
 
     problem = _unreachable_reason(folder, process.pid) if process.poll() is None else ""
     process.terminate()
-    output = folder.supervisor_log.read_bytes()[log_offset:].decode(errors="replace").strip()
+    output = log_path.read_bytes()[log_offset:].decode(errors="replace").strip()
     error_type = UsageError if process.wait(STOP_TIMEOUT_SECONDS) == UsageError.exit_code else KitError
     if problem:
         raise KitError(problem)
@@ -138,25 +147,52 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """Stop the lighthouse in ``folder``, withdraw its address, and return whether it was running.
+    """Stop the lighthouse in ``folder`` without a takeover, withdraw its address, and return whether it was running.
 
-    Sends SIGTERM, then SIGKILL after a timeout, and waits for the exit. Raises QueryError if the lighthouse is on
-    another machine, and KitError if it survives SIGKILL.
+    A lighthouse that a replica group hosts exits as soon as it reads the withdrawal. Any other lighthouse must be on
+    this machine, or else QueryError is raised.
     """
-    address = folder.address()
     generation = folder.latest_generation()
-    if address is None:
+    address = folder.address()
+    if address is None and folder.takeover_terms() is None:
         return False
 
-    if not is_supervisor_alive(address):
-        folder.withdraw(generation)
+    if address is None or folder.is_hosted():
+        folder.forbid_takeover(generation)
+        # The withdrawal also defeats a takeover in progress, unless that has just published its address.
+        if not folder.withdraw(generation) and folder.latest_generation() > generation:
+            return stop_lighthouse(folder, echo)
+        return address is not None
+
+    is_alive = is_supervisor_alive(address)
+    folder.forbid_takeover(generation)
+    if is_alive:
+        terminate_supervisor(address)
+    else:
         echo(f"{address.url} was published, but its process {address.pid} is gone: cleaned up")
-        return False
+    if not folder.withdraw(generation) and folder.is_hosted():  # A takeover was faster.
+        return stop_lighthouse(folder, echo)
+    return is_alive
 
+
+def terminate_supervisor(address: Address) -> None:
+    """Send a supervisor on this machine SIGTERM, and SIGKILL after a timeout. Raise KitError if it survives both."""
     for stop_signal in (signal.SIGTERM, signal.SIGKILL):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(address.pid, stop_signal)
+        if is_supervisor_alive(address):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(address.pid, stop_signal)
         if wait_until(lambda: not is_supervisor_alive(address), STOP_TIMEOUT_SECONDS):
-            folder.withdraw(generation)
-            return True
+            return
     raise KitError(f"lighthouse process {address.pid} did not exit, even after SIGKILL")
+
+
+def is_own_job_cancelled(env: Mapping[str, str], slurm: Slurm) -> bool:
+    """Return True if Slurm is terminating the job of this process without requeuing it, or False if that is unknown."""
+    if "SLURM_JOB_ID" not in env:
+        return False
+    with absorb("check whether the lighthouse's job was cancelled", KitError):
+        fields = slurm.job_fields(env["SLURM_JOB_ID"])
+        is_terminating = fields.get("JobState") in ("COMPLETING", "CANCELLED")
+        is_requeued = int(fields.get("Restarts", "0")) > int(env.get("SLURM_RESTART_COUNT") or "0")
+        return is_terminating and not is_requeued and fields.get("Reason") != "TimeLimit"
+    return False

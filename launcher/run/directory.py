@@ -111,7 +111,7 @@ class RunDir:
         self.guardian_events = self.path / "events.jsonl"
         """The guardian's event log. Only the guardian writes this file."""
         # The name includes the host, because a network file system may keep the lock of a machine that is down.
-        self.guardian_lock = self.path / f".guardian.{socket.gethostname()}.lock"
+        self.guardian_lock = self.guardian_lock_on(socket.gethostname())
         """Held by the run's guardian, to exclude a second guardian on this host."""
         self.node_failures = self.path.parent / NODES_DIR / f"{self.name}.json"
         self.local_lock = self.path / ".local.lock"
@@ -175,6 +175,13 @@ class RunDir:
     def is_final_step_saved(self, manifest: Manifest) -> bool:
         """Return True if the final step's checkpoint is on disk, or if the run does not write checkpoints."""
         return not manifest.saves or exists_in_listing(self.checkpoints / f"step-{manifest.steps}")
+
+    def guardian_lock_on(self, host: str) -> Path:
+        return self.path / f".guardian.{host}.lock"
+
+    def no_slurm_marker(self, host: str) -> Path:
+        """Return the path of the file that exists while the guardian on ``host`` cannot query Slurm."""
+        return self.path / f".guardian.{host}.no-slurm"
 
     def guardian_locks(self) -> list[Path]:
         """Return the `guardian_lock` of each host on which a guardian has run."""

@@ -7,6 +7,7 @@ down, or may not share locks at all, so the guardian also updates the modificati
 from __future__ import annotations
 
 import os
+import socket
 import time
 
 from launcher.common.locks import is_lock_held
@@ -17,8 +18,18 @@ HEARTBEAT_INTERVAL_SECONDS = 10.0
 HEARTBEAT_TIMEOUT_SECONDS = 120.0
 
 
-def is_guardian_running(run: RunDir, timeout: float = HEARTBEAT_TIMEOUT_SECONDS) -> bool | None:
-    """Return whether a guardian is running for the run, or None if that cannot be determined.
+def write_heartbeat(run: RunDir, *, reaches_slurm: bool) -> None:
+    """Record that this host's guardian is alive, and whether its latest Slurm query succeeded, or raise OSError."""
+    os.utime(run.guardian_lock)
+    marker = run.no_slurm_marker(socket.gethostname())
+    if reaches_slurm:
+        marker.unlink(missing_ok=True)
+    else:
+        marker.touch()
+
+
+def is_guardian_running(run: RunDir, timeout: float = HEARTBEAT_TIMEOUT_SECONDS, host: str = "") -> bool | None:
+    """Return whether a guardian is running for the run, on ``host`` if that is given, or None if that is unknown.
 
     It is unknown if another host holds its lock without a heartbeat in the last ``timeout`` seconds, as the guardians
     of earlier versions do.
@@ -26,6 +37,8 @@ def is_guardian_running(run: RunDir, timeout: float = HEARTBEAT_TIMEOUT_SECONDS)
     is_uncertain = False
     try:
         for lock in run.guardian_locks():
+            if host and lock != run.guardian_lock_on(host):
+                continue
             if lock == run.guardian_lock:
                 if is_lock_held(lock):
                     return True

@@ -168,7 +168,7 @@ def test_edited_script_restarts_from_its_copy_with_its_own_path_and_imports(clon
     assert script.with_name("starts").read_text().split() == ["original"] * 3
 
 
-def test_one_launcher_sends_the_alert_when_the_login_node_dies(
+def test_one_launcher_takes_over_and_sends_the_alert_when_the_login_node_dies(
     clone: Workspace, sandbox: Sandbox, wandb_server: WandbServer
 ) -> None:
     with (
@@ -184,10 +184,12 @@ def test_one_launcher_sends_the_alert_when_the_login_node_dies(
 
         eventually(lambda: alerts(clone, "lighthouse_lost"), 90, "the alert")
         eventually(lambda: wandb_server.alerts, 60, "the alert in W&B")
-        (advice,) = re.findall(r"`(.*?)`", alerts(clone, "lighthouse_lost")[0])
+        (advice,) = eventually(
+            lambda: re.findall(r"run `(.*?)` there", "\n".join(alerts(clone, "lighthouse_lost"))), 60, "the advice"
+        )
         shell.sh("bash", "-ec", advice)
         live_run.recover_from(lambda: live_run.rank(1).kill())
-        assert len([text for text in alerts(clone, "lighthouse_lost") if "no guardian is running" in text]) == 1
+        assert len([text for text in alerts(clone, "lighthouse_lost") if "now runs with its guardian" in text]) == 1
 
 
 def test_slurm_times_are_correct_in_the_hour_that_repeats_when_summer_time_ends(

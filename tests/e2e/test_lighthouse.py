@@ -13,17 +13,21 @@ import sys
 import threading
 import time
 import urllib.request
+import warnings
 from collections.abc import Callable
 from typing import Any
 
 import psutil
 import pytest
 
+from launcher.common.errors import KitError
 from launcher.common.events import read_events
 from launcher.common.network import free_port, new_tcp_md5_key
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import connection_problem
+from launcher.lighthouse.hosted import start_hosted
+from launcher.lighthouse.process import stop_lighthouse
 from launcher.lighthouse.registry import is_supervisor_alive
 from launcher.lighthouse.relay import Relay
 from launcher.run.directory import Outputs
@@ -278,12 +282,31 @@ def test_lighthouse_rejects_client_without_secret_only_while_its_run_has_one(
         workspace.launcher("lighthouse", "down", *address_options)
 
 
-def test_ctrl_c_stops_foreground_lighthouse(workspace: Workspace, port: str) -> None:
+def test_hosted_lighthouse_stops_on_down_and_an_outdated_takeover_fails(lighthouse_dir: LighthouseDir) -> None:
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # The supervisor is detached.
+        address = start_hosted(lighthouse_dir, "127.0.0.1", 2500, replaces=0)
+    try:
+        assert lighthouse_dir.is_hosted()
+        assert lighthouse_dir.options() == "--heartbeat-timeout-ms 2500 --act"
+        with pytest.raises(KitError, match="restarted or stopped in the meantime"):
+            start_hosted(lighthouse_dir, "127.0.0.1", 2500, replaces=0)
+        assert lighthouse_dir.address() == address
+    finally:
+        stop_lighthouse(lighthouse_dir)
+    eventually(lambda: not is_supervisor_alive(address), 30, "the supervisor exits")
+    assert lighthouse_dir.takeover_terms() is None
+
+
+@pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])
+def test_signal_stops_foreground_lighthouse_and_only_ctrl_c_forbids_a_takeover(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir, stop_signal: int
+) -> None:
     process = subprocess.Popen(
         [*LIGHTHOUSE_UP, "--port", port], cwd=workspace.root, env=workspace.env, stdout=subprocess.PIPE, text=True
     )
     assert process.stdout is not None
     assert "lighthouse up at" in process.stdout.readline()
-    process.send_signal(signal.SIGINT)
+    process.send_signal(stop_signal)
     out, _ = process.communicate(timeout=15)
     assert (process.returncode, out) == (0, "lighthouse down\n")
+    assert (lighthouse_dir.takeover_terms() is None) == (stop_signal == signal.SIGINT)

@@ -80,9 +80,13 @@ def test_groups_keep_training_while_slurm_restarts_lighthouse_job(cluster: Works
                 assert old_address is not None
                 fault()
                 eventually(
-                    lambda: (address := lighthouse_dir.address()) and address.pid != old_address.pid,
+                    lambda: (
+                        (address := lighthouse_dir.address())
+                        and address.pid != old_address.pid
+                        and not address.with_run
+                    ),
                     REQUEUE_SECONDS,
-                    "the new lighthouse publishes its address",
+                    "the restarted job publishes its address",
                 )
                 assert live_run.state.step > step + 8
                 assert [(g.attempt, g.failed_commits) for g in live_run.state.groups.values()] == attempts_and_failures

@@ -140,17 +140,21 @@ def test_scale_grows_and_shrinks_a_run_from_plain_sbatch(run: Run) -> None:
     run.wait_for_steps(0)
 
 
-def test_groups_survive_loss_of_lighthouse_node_and_restarted_group_rejoins_through_new_lighthouse(run: Run) -> None:
+def test_group_takes_over_lighthouse_whose_node_loses_power_and_lighthouse_up_moves_it_back(run: Run) -> None:
     attempts = [run.attempt(group) for group in (0, 1)]
     run.cluster.control("power-off", "worker-3")
     run.wait_for_steps(0)
-
-    run.cluster.run(LIGHTHOUSE_UP)
     assert [run.attempt(group) for group in (0, 1)] == attempts
 
     # A restarted group can rejoin only through a lighthouse.
     run.cluster.run(f"kill -KILL {run.events('start', 1)[-1]['pid']}", on=run.node(1))
     run.wait_for_steps(1, attempts[1])
+    (winner,) = [json.loads(line)["node"] for line in run.on_server("cat ../lighthouses/nfs/takeover.*").splitlines()]
+    assert f" on {winner}, alice): responding" in run.cluster.run("launcher lighthouse status")
+
+    run.cluster.run(LIGHTHOUSE_UP)
+    eventually(lambda: run.on_server("grep -s membership lighthouse.3.jsonl"), 300, "the groups move back", interval=5)
+    run.wait_for_steps(1)
     assert run.attempt(0) == attempts[0]
 
 

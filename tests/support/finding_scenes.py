@@ -41,6 +41,13 @@ def long_missing_group() -> Snapshot:
     return Snapshot(state=state, now=state.last_event)
 
 
+def missed_checkpoints() -> Snapshot:
+    state = with_manifest(training_state(), run="tft-77", saves=True, save_every=20)
+    for step in range(20, 120):
+        add_commits(state, 91.0 + step, step, 0, 1)
+    return Snapshot(state=state, now=state.last_event)
+
+
 def different_weights() -> Snapshot:
     state = training_state()
     for replica in (0, 1):
@@ -205,6 +212,7 @@ SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
         slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50", run_path="/home/me/new/tft-50"),
     ),
     "disk_full": lambda: snapshot_of(training_state(), slurm=ClusterStatus(1.0, disk_error="Disk quota exceeded")),
+    "checkpoint_overdue": missed_checkpoints,
     "lighthouse_lost": lambda: snapshot_of(training_state(), lighthouse_error="Connection refused"),
     "replica_stalled": lambda: snapshot_of(add_quorum_wait(training_state(), 110.0, 0)),
     "replica_missing": lambda: Snapshot(

@@ -41,6 +41,9 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     "checkpoint_missing": FindingKind(
         "A `--keep-every` checkpoint was never saved", "Yes", "Resume from an earlier checkpoint if you need it"
     ),
+    "checkpoint_overdue": FindingKind(
+        "A checkpoint is two intervals overdue", "Yes", "Check the saving group's log and mounts", Response.USER
+    ),
     "clock_differs": FindingKind(
         "The given logs have different clocks, which the monitor corrected", "Yes", "Check the machines' time zones"
     ),
@@ -92,7 +95,10 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Use a batch size that the message suggests",
     ),
     "lighthouse_lost": FindingKind(
-        "The lighthouse does not respond", "Until a replica group is lost", "Restart the lighthouse", Response.USER
+        "The lighthouse does not respond",
+        "Until a replica group is lost",
+        "Restart the lighthouse, unless a replica group takes over",
+        Response.USER,
     ),
     "log_silent": FindingKind("A given log contains no events", "Unknown", "Check that it is a replica group's log"),
     "loss_jump": FindingKind(

@@ -169,6 +169,7 @@ def run_to_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, An
         "verdict": verdict.health.value,
         "verdict_reason": verdict.reason or None,
         **service_states(snapshot),
+        "lighthouse_host": snapshot.slurm.lighthouse_host or None,
         "checkpoint": checkpoint and {"step": checkpoint.step, "time": format_iso_time(checkpoint.t)},
         "quorum_id": state.quorum_id,
         "step": state.step,

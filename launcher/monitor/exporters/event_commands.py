@@ -26,7 +26,7 @@ from launcher.common.errors import KitError
 from launcher.common.events import append_events
 from launcher.common.events.event_types import OnAlertEvent
 from launcher.common.import_paths import module_argv
-from launcher.common.locks import Lock, acquire_lock
+from launcher.common.locks import Lock, acquire_lock, is_lock_held
 from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.run.directory import RunDir
@@ -71,6 +71,14 @@ class AfterCheckpointHook:
             if process.returncode:
                 what = f"the after-checkpoint command for step {step} failed (exit code {process.returncode})"
                 yield f"{what}: see {self._log_path(step)}"
+
+    def is_busy(self) -> bool:
+        """Return True if a command is running or queued, even one that another process started."""
+        for mark in self._folder.glob("step-*.unfinished"):
+            with contextlib.suppress(FileNotFoundError):  # The command has just exited.
+                if is_lock_held(mark):
+                    return True
+        return bool(self._running)
 
     def _start(self, step: int, checkpoint: Path) -> None:
         """Start the command for one checkpoint in the background, with its output in the step's log file.

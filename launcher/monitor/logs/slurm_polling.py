@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Iterator
 
-from launcher.checkpoints.on_disk import list_checkpoints
+from launcher.checkpoints.on_disk import list_checkpoints, saves_in_progress
 from launcher.common.errors import KitError
 from launcher.common.events.event_types import Event, NodeEvent, QueuedEvent, SuspendedEvent, TaskEndedEvent
 from launcher.common.files import probe_disk_full
@@ -43,15 +43,18 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         status = ClusterStatus(problem=str(error))
 
     with contextlib.suppress(OSError):  # The monitor reports an unreadable run directory through its logs.
+        # List the saves first, so that a save that completes in between appears in at least one list.
+        status = status._replace(saving_steps=saves_in_progress(run.checkpoints))
         status = status._replace(checkpoint_steps=[step for step, _ in list_checkpoints(run.checkpoints)])
     if any(is_waiting_for_maintenance(job.reason) or (job.reservation and not job.is_active) for job in status.jobs):
         with contextlib.suppress(KitError):  # The findings then give advice without the times.
             status = status._replace(reservations=node_client.reservations())
 
     may_run = bool(status.problem) or any(job.is_active for job in status.jobs)
+    if may_run:
+        status = _with_lighthouse_status(status, run)
     return status._replace(
         queried_at=round(min(started_at, task_client.oldest_query_time), 3),  # Rounded like the time of a stored event.
-        lighthouse_error=_probe_lighthouse(run) if may_run else "",
         # Probe in a subdirectory if possible. Every node lists the run directory once per second, and on a network file
         # system, a new file there makes all of them fetch the listing again.
         disk_error=probe_disk_full(run.groups if os.path.isdir(run.groups) else run.path),
@@ -61,18 +64,23 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
     )
 
 
-def _probe_lighthouse(run: RunDir) -> str:
-    """Return why the run's lighthouse does not respond, or "" if it does, is unused, or the run is unreadable.
+def _with_lighthouse_status(status: ClusterStatus, run: RunDir) -> ClusterStatus:
+    """Probe the run's lighthouse and add the result to ``status``, unless the run has none or is unreadable.
 
     The address is looked up each time, in case the lighthouse has moved.
     """
     with contextlib.suppress(KitError, OSError):
         manifest = run.manifest()
         if not manifest.uses_torchft:
-            return ""
-        url, problem = LighthouseDir.for_run(run, manifest).locate(manifest.lighthouse)
-        return problem or status_problem(url)
-    return ""
+            return status
+        folder = LighthouseDir.for_run(run, manifest)
+        url, problem = folder.locate(manifest.lighthouse)
+        if problem := problem or status_problem(url):
+            allows_takeover = not run.is_local and folder.takeover_terms() is not None
+            return status._replace(lighthouse_error=problem, allows_takeover=allows_takeover)
+        if address := folder.address():
+            return status._replace(lighthouse_host=address.host)
+    return status
 
 
 # -- Events ----------------------------------------------------------------------------------

@@ -39,6 +39,12 @@ class ClusterStatus(NamedTuple):
     """The steps of the run's checkpoints that are on disk, or None if they were not listed."""
     has_guardian: bool | None = None
     """Whether a guardian is running, or None if that is unknown."""
+    lighthouse_host: str = ""
+    """The machine on which the run's lighthouse responds, if the kit started that lighthouse."""
+    allows_takeover: bool = False
+    """Whether the replica groups may replace the lighthouse if it is lost."""
+    saving_steps: Sequence[int] = ()
+    """The steps of the incomplete checkpoints that were written to recently."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

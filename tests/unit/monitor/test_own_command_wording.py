@@ -26,7 +26,7 @@ MANIFEST = {"group_size": 1, "lighthouse": "", "python": "/mine/bin/python", "sc
 #: Kinds of events that only torchft ranks write.
 TORCHFT_EVENT_KINDS = ("quorum", "heal", "weights", "comparison", "network")
 #: Findings that require replica groups, or individual log files of another program.
-INAPPLICABLE_FINDINGS = ("lighthouse_lost", "losses_unknown", "never_met")
+INAPPLICABLE_FINDINGS = ("checkpoint_overdue", "lighthouse_lost", "losses_unknown", "never_met")
 
 
 @pytest.fixture(params=["node-down", "hang", "kill-replica", "killed-twice", "out-of-memory"])

@@ -1,4 +1,4 @@
-"""One launcher sends the alert about a lost lighthouse, unless the guardian can."""
+"""One launcher sends the alert about a lost lighthouse that allows no takeover, unless the guardian can."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from launcher.config.settings import Settings
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.node.task_context import TaskContext
 from launcher.replica_group import lighthouse_outage
-from launcher.replica_group.lighthouse_outage import OutageAlert
+from launcher.replica_group.lighthouse_outage import OutageHandler
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from launcher.task import send_outage_alert
@@ -27,18 +27,22 @@ def connect(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     clock = SimpleNamespace(monotonic=float)
     monkeypatch.setattr(lighthouse_outage, "time", clock)
     monkeypatch.setattr("launcher.monitor.exporters.alerts.send_alert", lambda run, alert, echo: sent.append(alert))
-    monkeypatch.setattr("threading.Thread", lambda target, daemon: SimpleNamespace(start=target))
+    failures: list[float] = []
     run.groups.mkdir()
     launchers = [
-        OutageAlert(TaskContext(Settings(), run, run.manifest(), n, ("w",), "", Slurm()), send_outage_alert)
+        OutageHandler(TaskContext(Settings(), run, run.manifest(), n, ("w",), "", Slurm()), send_outage_alert, bool)
         for n in (0, 1)
     ]
 
     def connect_at(*times: float, has_failed: bool = True) -> int:
         for t in times:
             clock.monotonic = t.__float__
+            failures[:] = [*failures, t] if has_failed else []
             for launcher in launchers:
-                launcher.on_connection(has_failed=has_failed)
+                if has_failed:
+                    launcher.handle(failures[0])
+                else:
+                    launcher.reset()
         return len(sent)
 
     return connect_at

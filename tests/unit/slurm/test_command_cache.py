@@ -90,7 +90,7 @@ class SlurmClients:
 
 @pytest.fixture
 def clients(run: RunDir, slurm: Slurm, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmClients]:
-    monkeypatch.setattr(slurm_polling, "_probe_lighthouse", lambda run: "")
+    monkeypatch.setattr(slurm_polling, "_with_lighthouse_status", lambda status, run: status)
     clients = SlurmClients(run, slurm, clock)
     clients.advance(100, 0, 1)
     yield clients

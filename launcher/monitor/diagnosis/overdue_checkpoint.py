@@ -1,0 +1,51 @@
+"""Detect that a run trains without saving, even if the saving group cannot write any event."""
+
+from __future__ import annotations
+
+import math
+
+from launcher.monitor.diagnosis.rollback import latest_checkpoint_step
+from launcher.monitor.state.run_state import RunState
+from launcher.monitor.state.snapshot import Snapshot
+
+#: Number of further saves that must have been due before a checkpoint is reported.
+OVERDUE_INTERVALS = 2
+#: Time for a save to become visible to the monitor. With fast steps, that can take many intervals.
+VISIBILITY_SECONDS = 30.0
+
+
+def overdue_step(snapshot: Snapshot) -> int | None:
+    """Return the step of an active run's first missing checkpoint if it is two intervals overdue, or else None."""
+    state = snapshot.state
+    is_over = snapshot.has_ended or state.reached_last_step or state.cancelled
+    if is_over or not (state.manifest.saves and state.manifest.save_every):
+        return None
+
+    # The trainer skips the saves that become due during a slow save.
+    due_step = _next_save_step(state, max(latest_checkpoint_step(snapshot), state.step_after_save))
+    limit = due_step
+    for _ in range(OVERDUE_INTERVALS):
+        limit = _next_save_step(state, limit)
+
+    # A save that started after the limit does not count, or a group that dies in every save would go unnoticed.
+    is_being_saved = any(step < limit for step in snapshot.slurm.saving_steps)
+    has_passed_limit = _training_step_at(state, snapshot.now - VISIBILITY_SECONDS) >= limit
+    return due_step if has_passed_limit and not is_being_saved else None
+
+
+def _next_save_step(state: RunState, step: int) -> int:
+    """Return the first step after ``step`` at which the trainer saves. LocalSGD and DiLoCo save only at a sync."""
+    interval, sync_every = state.manifest.save_every, state.manifest.sync_every
+    multiple = (step // interval + 1) * interval
+    return math.ceil(multiple / sync_every) * sync_every
+
+
+def _training_step_at(state: RunState, t: float) -> int:
+    """Return the training step that the run had reached at time ``t``, extrapolating before the oldest sample."""
+    samples = state.progress.step_times
+    if earlier := [step for reached_at, step in samples if reached_at <= t]:
+        return state.to_training_step(earlier[-1])
+    if (speed := state.progress.steps_per_second) is None:
+        return 0
+    oldest_time, oldest_step = samples[0]
+    return state.to_training_step(int(oldest_step - speed * (oldest_time - t)))
