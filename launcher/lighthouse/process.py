@@ -94,11 +94,11 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
             output or a diagnosis. This is a UsageError if the supervisor exited with one.
     """
     command = [*module_argv("launcher"), *(arg for arg in args if arg != "--detach")]
-    return start_supervisor(command, folder, folder.supervisor_log, env)
+    return start_supervisor(command, folder, folder.supervisor_log, env, START_TIMEOUT_SECONDS)
 
 
 def start_supervisor(
-    command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None
+    command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None, timeout: float
 ) -> Address:
     """Run a supervisor's ``command`` in the background, with the results that `start_lighthouse` describes."""
     folder.path.mkdir(parents=True, exist_ok=True)
@@ -107,10 +107,7 @@ def start_supervisor(
         process = start_detached(command, log, env)
 
     try:
-        wait_until(
-            lambda: process.poll() is not None or _serving_address(folder, process.pid) is not None,
-            START_TIMEOUT_SECONDS,
-        )
+        wait_until(lambda: process.poll() is not None or _serving_address(folder, process.pid) is not None, timeout)
         if address := _serving_address(folder, process.pid):
             return address
     except BaseException:  # Ctrl-C
