@@ -17,7 +17,7 @@ REPLICAS = 2
 
 def replica_group(index: int) -> None:
     """Become the job script, so that the launcher receives Slurm's signals instead of submitit."""
-    os.execvp("bash", ["bash", "llama3.1-8b-pretraining-torchft.sh"])
+    os.execvp("bash", ["bash", "llama3.1-8b-pretraining-torchft.sh"])  # noqa: S606
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.common.events.event_types import NodeEvent
 from launcher.common.protocol.exit_causes import Cause
 from launcher.config.setting_layers import resolve_settings
 from launcher.jobs import cluster
@@ -17,6 +18,7 @@ from launcher.monitor.diagnosis.bad_nodes import (
     collect_node_failures,
     find_bad_nodes,
 )
+from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import NodeFailure, RunState
 from launcher.run.directory import Outputs
 from tests.support.events import add_commits, add_event, add_quorum, slurm_nodes, training_state, with_manifest
@@ -70,7 +72,7 @@ def test_recorded_node_failure_is_retracted_once_slurm_shows_that_it_was_a_drill
     log = NodeFailureLog(run)
     add_quorum(state, 112.0, 0, step=20)
     for is_drill in (False, True):
-        add_event(state, 113.0, "node", 1, host="w1", state="down*", silent=True, drill=is_drill)
+        apply_event(state, NodeEvent(t=113.0, replica=1, host="w1", state="down*", silent=True, drill=is_drill))
         log.run_once(state)
         assert ("w1" in run.node_failures.read_text()) != is_drill
 
