@@ -21,6 +21,7 @@
 
 source "${TFT_KIT:-${SLURM_SUBMIT_DIR:?submit this script with sbatch}}/slurm/common.sh"
 tft_may_come_back
+[ "${TFT_TRAINER:-}" != upstream ] || tft_upstream_classic
 tft_keep_logs "${TFT_OUTPUTS:-outputs}/classic/$SLURM_JOB_ID" "classic-$SLURM_JOB_ID"
 [ -z "${TFT_CONTAINER:-}" ] || tft_fail "the classic job cannot run in a container: unset TFT_CONTAINER"
 tft_activate

@@ -4,6 +4,7 @@
 #
 #   tft_replica_group ARG…    run this array task as a replica group: `python -m launcher.task ARG…`, from the
 #                             run's copy of the kit
+#   tft_upstream_classic      run torchtitan's own program on all nodes, and exit
 #   tft_may_come_back         make sure that Slurm requeues this task if it loses its node
 #   tft_outlive_first_node    requeue a task that loses its first node but keeps the others
 #   tft_keep_logs DIR NAME    link this task's Slurm logs as DIR/NAME.out and .err
@@ -57,6 +58,9 @@ tft_replica_group() {
         tft_fail "not in an array: submit with 'sbatch --array=0-3 …' for four replica groups"
     fi
     tft_may_come_back
+    if [ "${1:-}" = replica ] && [ "${TFT_TRAINER:-}" = upstream ]; then
+        tft_upstream_group
+    fi
     tft_outlive_first_node
     # pyxis names an unpacked image after its job and step. After a requeue, the old copy may still exist and must be
     # overwritten.
@@ -72,6 +76,52 @@ tft_replica_group() {
         tft_run "$python" -P "$code/start.py" launcher.task "$@"
     fi
     tft_run "$python" -m launcher.task "$@" # creates or repairs the copy, and switches to it
+}
+
+# TFT_TRAINER=upstream is a control for a new cluster: it runs torchtitan's own program, and none of the kit's Python.
+tft_upstream_classic() {
+    local folder=${TFT_OUTPUTS:-outputs}/upstream/$SLURM_JOB_ID
+    tft_keep_logs "$folder" "classic-$SLURM_JOB_ID"
+    tft_run_upstream torchtitan.train --job.dump_folder="$folder"
+}
+
+tft_upstream_group() {
+    local folder=${TFT_OUTPUTS:-outputs}/upstream/$SLURM_ARRAY_JOB_ID
+    local ranks_per_node=${TFT_RANKS_PER_NODE:-${SLURM_GPUS_ON_NODE:-}}
+    tft_keep_logs "$folder" "tft-${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+    # With a default address, these groups could join the quorum of a run that is training.
+    [ -n "${TORCHFT_LIGHTHOUSE:-}" ] ||
+        tft_fail "TFT_TRAINER=upstream needs a separate lighthouse: start torchft_lighthouse, and set" \
+            "TORCHFT_LIGHTHOUSE (docs/guides/nebius-recipe.md)"
+    [ "$SLURM_JOB_NUM_NODES" != 1 ] || [ "$ranks_per_node" != 1 ] ||
+        tft_fail "with one rank per group, TFT_TRAINER=upstream exchanges no gradients: use at least two GPUs per group"
+    [ "$SLURM_ARRAY_TASK_MAX" -lt "$SLURM_ARRAY_TASK_COUNT" ] ||
+        tft_fail "TFT_TRAINER=upstream numbers its groups from 0: submit with --array=0-$((SLURM_ARRAY_TASK_COUNT - 1))"
+    tft_run_upstream torchtitan.experiments.ft.train --job.dump_folder="$folder" --training.global_batch_size=-1 \
+        --fault_tolerance.enable --fault_tolerance.process_group=gloo \
+        --fault_tolerance.replica_id="$SLURM_ARRAY_TASK_ID" --fault_tolerance.group_size="$SLURM_ARRAY_TASK_COUNT"
+}
+
+# Run module $1 with the remaining flags under torchrun on each node, and exit with its status.
+tft_run_upstream() {
+    local name extra_flags
+    [ -z "${TFT_CONTAINER:-}" ] || tft_fail "TFT_TRAINER=upstream cannot run in a container: unset TFT_CONTAINER"
+    xargs true <<<"${TFT_EXTRA_ARGS:-}" 2>/dev/null || tft_fail "TFT_EXTRA_ARGS has an unmatched quote: close it"
+    mapfile -d '' extra_flags < <(xargs -r printf '%s\0' <<<"${TFT_EXTRA_ARGS:-}")
+    for name in "${!TFT_@}"; do
+        case ${name#TFT_} in
+        TRAINER | CONFIG | EXTRA_ARGS | RANKS_PER_NODE | OUTPUTS | ENV | MODULES | KIT) ;;
+        *) [ -z "${!name}" ] || echo "warning: TFT_TRAINER=upstream ignores $name" >&2 ;;
+        esac
+    done
+
+    tft_activate
+    # Without exec, because srun would pass the time limit's warning signal on to torchrun, which would exit.
+    srun --kill-on-bad-exit --export=ALL --cpu-bind=none --mpi=none \
+        torchrun --nnodes="$SLURM_JOB_NUM_NODES" --nproc-per-node="${TFT_RANKS_PER_NODE:-gpu}" \
+        --rdzv-backend=c10d --rdzv-id="$SLURM_JOB_ID" --rdzv-endpoint="$(hostname):$((20000 + SLURM_JOB_ID % 9000))" \
+        -m "$@" --job.config_file="${TFT_CONFIG:-configs/llama3.1-8b.toml}" "${extra_flags[@]}"
+    exit
 }
 
 # Print the directory of the copy of the kit that run $2 in directory $1 uses, or fail unless that copy is intact

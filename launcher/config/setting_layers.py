@@ -317,6 +317,12 @@ def _format_validation_error(layer: str, error: Mapping[str, Any]) -> str:
         hint = f"; did you mean {matches[0]}?" if matches else "; see docs/reference/settings.md for the list"
         return f"{layer}: {name} is not a setting{hint}"
 
+    if name == "trainer" and error["input"] == "upstream":
+        return (
+            f"{source_label(name, layer)}: trainer: upstream works only with plain sbatch of the two Llama job "
+            "scripts; set TFT_TRAINER for that command alone (docs/guides/nebius-recipe.md)"
+        )
+
     message = error["msg"].removeprefix("Value error, ").partition(", unable to")[0].replace("'', ", "")
     omit_input = name == "variables" or error["type"] == "value_error"  # Omit the input: it may be a secret.
     return f"{source_label(name, layer)}: {name}: {message}" + ("" if omit_input else f", not {error['input']!r}")

@@ -251,3 +251,8 @@ def test_python_setting_without_a_script_is_ignored_with_a_warning(
     assert to_task_env(settings, env)["TFT_PYTHON"] == ""
     (warning,) = inapplicable_setting_warnings(settings, settings.kind)
     assert "--python has no effect on the built-in trainer" in warning
+
+
+def test_upstream_trainer_is_rejected_with_advice_to_use_sbatch() -> None:
+    with pytest.raises(UsageError, match=r"\$TFT_TRAINER: trainer: upstream works only with plain sbatch"):
+        resolve_settings({}, {"TFT_TRAINER": "upstream"})

@@ -224,3 +224,38 @@ def test_lighthouse_job_forwards_sigterm_and_exits_cleanly(node_dir: Path) -> No
 def test_job_without_an_array_leaves_its_error_in_a_run_directory(tmp_path: Path) -> None:
     assert bash("exec 2>slurm.err; tft_replica_group replica", tmp_path, SLURM_JOB_ID="7").returncode == 2
     assert "not in an array" in Outputs(tmp_path / "outputs").find("7").last_error_line()
+
+
+UPSTREAM_TASK = {
+    "TFT_TRAINER": "upstream",
+    "TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29511",
+    "SLURM_JOB_ID": "8",
+    "SLURM_JOB_NUM_NODES": "1",
+    "SLURM_ARRAY_JOB_ID": "7",
+    "SLURM_ARRAY_TASK_ID": "1",
+    "SLURM_ARRAY_TASK_MAX": "1",
+    "SLURM_ARRAY_TASK_COUNT": "2",
+}
+WITH_FAILING_SRUN = "srun() { printf '<%s>' \"$@\"; return 9; }; tft_replica_group replica"
+
+
+def test_upstream_control_passes_flags_and_exit_code_and_names_ignored_variables(node_dir: Path) -> None:
+    result = bash(WITH_FAILING_SRUN, node_dir, **UPSTREAM_TASK, TFT_EXTRA_ARGS="--a 'b c' $(d)", TFT_METHOD="diloco")
+    assert result.stdout.endswith("<--job.config_file=configs/llama3.1-8b.toml><--a><b c><$(d)>")
+    assert (result.returncode, result.stderr) == (9, "warning: TFT_TRAINER=upstream ignores TFT_METHOD\n")
+
+
+@pytest.mark.parametrize(
+    ("env", "message"),
+    [
+        ({"TORCHFT_LIGHTHOUSE": ""}, "needs a separate lighthouse"),
+        ({"SLURM_GPUS_ON_NODE": "1"}, "at least two GPUs per group"),
+        ({"SLURM_ARRAY_TASK_MAX": "2"}, "submit with --array=0-1"),
+        ({"TFT_CONTAINER": "a.sif"}, "cannot run in a container"),
+        ({"TFT_EXTRA_ARGS": "--a 'b"}, "unmatched quote"),
+    ],
+)
+def test_upstream_control_rejects_job_that_it_cannot_run(node_dir: Path, env: dict[str, str], message: str) -> None:
+    result = bash(WITH_FAILING_SRUN, node_dir, **UPSTREAM_TASK | env)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert message in result.stderr
