@@ -164,6 +164,30 @@ def wrapped_group(group: ProcessGroupWrapper) -> torch.distributed.ProcessGroup 
     return group._pg
 
 
+def connect_nccl2(group: ProcessGroupWrapper, store: Store, rank: int, size: int) -> torch.distributed.ProcessGroup:
+    """Clear the error of a torchft NCCL group, and connect torch's rewritten backend for it on the current GPU.
+
+    Works around: torchft 2026.10.26 passes neither a device nor a timeout. torch 2.16 then selects the GPU by rank, and
+    waits ten minutes for a lost member in a constructor that cannot be aborted.
+    """
+    import torch
+    import torch.distributed as dist
+
+    group._errored = None
+    options = dist.ProcessGroupNCCL2.Options()
+    options.config.blocking = False
+    default_timeout = options._timeout
+    options._timeout = group._timeout
+    device = torch.device("cuda", torch.cuda.current_device())
+    backend = dist.ProcessGroupNCCL2(store, rank, size, options, device)
+    backend.set_timeout(default_timeout)  # Collectives may take longer, and have torchft's timers.
+
+    connected = dist.ProcessGroup(store, rank, size)
+    connected._set_default_backend(dist.ProcessGroup.BackendType.NCCL)
+    connected._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
+    return connected
+
+
 def retarget_timer(work: Work, target: Abortable, timeout: timedelta | None) -> None:
     """Make the timer of a wrapped GPU operation abort ``target``, after ``timeout`` if that is given."""
     work._pg = target

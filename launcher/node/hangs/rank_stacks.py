@@ -31,6 +31,7 @@ from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackF
 from launcher.train.runtime.debug_server import (
     BACKGROUND_GROUP_DESC,
     COLLECTIVES_HANDLER,
+    FULL_RECORDER_HANDLER,
     NCCL_TRACE_HANDLER,
     PROFILE_HANDLER,
 )
@@ -234,11 +235,18 @@ def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveC
 
     calls = list[CollectiveCall]()
     try:
-        for query_recorder in (partial(query_rank, question=RECORDER_HANDLER), query_nccl_recorder):
-            with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
-                calls += parse_collectives(json.loads(query_recorder(process.socket)))
+        handler = FULL_RECORDER_HANDLER
         with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
-            recorded = json.loads(query_rank(process.socket, f"{RECORDER_HANDLER}?backend={REWRITTEN_NCCL}"))
+            try:
+                response = query_rank(process.socket, f"{handler}?backend=gloo")
+            except OSError:  # torch is older than 2.15, or the rank holds the GIL
+                handler = RECORDER_HANDLER
+                response = query_rank(process.socket, handler)
+            calls += parse_collectives(json.loads(response))
+        with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
+            calls += parse_collectives(json.loads(query_nccl_recorder(process.socket)))
+        with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
+            recorded = json.loads(query_rank(process.socket, f"{handler}?backend={REWRITTEN_NCCL}"))
             # Before torch 2.15, the handler ignores the parameter and returns gloo's collectives again.
             calls += [call for call in parse_collectives(recorded) if call.group.endswith(blamed_rank.NCCL_SUFFIX)]
     except OSError:

@@ -29,6 +29,8 @@ START_TIMEOUT_SECONDS = 30.0
 PROFILE_HANDLER = "tft_profile"
 #: Names of the handler that dumps NCCL's collectives and of the torch handler that it wraps.
 COLLECTIVES_HANDLER, NCCL_TRACE_HANDLER = "tft_collectives", "dump_nccl_trace_json"
+#: Name of the handler that dumps one backend's Flight Recorder, including its finished collectives.
+FULL_RECORDER_HANDLER = "tft_recorder"
 #: Description that marks process groups whose collectives run in the background while training continues.
 BACKGROUND_GROUP_DESC = "beside the training"
 
@@ -78,6 +80,8 @@ def start_server(path: str) -> Any:
         handlers = {PROFILE_HANDLER: handle_profile_request}
         if NCCL_TRACE_HANDLER in torch_c10d._get_handler_names():
             handlers[COLLECTIVES_HANDLER] = partial(run_handler_on_device, torch_c10d._get_handler(NCCL_TRACE_HANDLER))
+        if "backend:" in torch_c10d._dump_fr_trace_json.__doc__:  # since torch 2.15; the docstring has the signature
+            handlers[FULL_RECORDER_HANDLER] = partial(run_handler_on_device, handle_recorder_request)
         for name, handler in handlers.items():
             # Leak a reference: torch releases the handler after Python has shut down, and freeing it then would crash.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(handler))
@@ -133,6 +137,17 @@ def run_handler_on_device(handler: Callable[[Any, Any], object], request: Any, r
     """Select this rank's GPU, then run a torch handler that queries it."""
     set_thread_device()
     handler(request, response)
+
+
+def handle_recorder_request(request: Any, response: Any) -> None:
+    """Respond with all entries in the Flight Recorder of the requested backend.
+
+    Works around: the ``fr_trace_json`` handler of torch 2.16 omits finished collectives, which reveal slow ranks.
+    """
+    dump = importlib.import_module("torch._C._distributed_c10d")._dump_fr_trace_json
+    recorded = dump(includeCollectives=True, onlyActive=False, backend=request.get_param("backend"))
+    response.set_content(recorded, "application/json")
+    response.set_status(200)
 
 
 def handle_profile_request(request: Any, response: Any) -> None:

@@ -140,7 +140,9 @@ def test_gpu_tensors_are_copied_to_host_for_gloo(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_exchange_warm_up_runs_without_peers_and_ignores_errors(works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exchange_warm_up_runs_without_peers_and_logs_errors(
+    works: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The other groups then need not wait for libraries and kernels to load. The later trial with them detects a broken
     transport.
     """
@@ -158,6 +160,7 @@ def test_exchange_warm_up_runs_without_peers_and_ignores_errors(works: bool, mon
 
     monkeypatch.setattr(members, "alltoall_base", send)
     exchange.warm_up([total])
+    assert ("warm-up failed on cpu, without any peer: unhandled system error" in capsys.readouterr().out) != works
     assert sent == ([8, 0] if works else [8])
     assert total.equal(torch.arange(8.0))
     assert members._pg is None, "the warm-up group is still connected"

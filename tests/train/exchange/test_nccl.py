@@ -44,6 +44,7 @@ def test_nccl_group_is_created_without_watchdog(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(ProcessGroupNCCL, "_create_pg", connect)
     monkeypatch.setenv(nccl.BLOCKING_WAIT_VARIABLE, "0")
     group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
+    group._abort_lock = threading.Lock()
     for store in ("there", "lost"):
         with suppress(RuntimeError):
             group._create_pg(store, 0, 2)
