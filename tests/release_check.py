@@ -27,8 +27,9 @@ from tests.support.paths import REPOSITORY
 PRODUCT = ("launcher", "slurm", "configs", "requirements.lock", "llama3.1-8b-pretraining*.sh")
 VERSION_FILE = "launcher/__init__.py"
 SOAK = (sys.executable, "benchmarks/soak.py", "--count=100", "--every=1.5", "--patience=2")
+MAKE_TARGETS = ("test", "test-gpu", "demo", "test-nfs", "test-recipes", "test-cuda", "test-release")
 SUITES = {
-    **{name: ("make", name) for name in ("test", "test-gpu", "demo", "test-nfs", "test-recipes", "test-release")},
+    **{name: ("make", name) for name in MAKE_TARGETS},
     **{f"test-slurm-{name}": ("make", "test-slurm", f"RELEASES={name}") for name in ("trixie", "sid")},
     "soak": (*SOAK, f"--keep={os.cpu_count()} cores"),
 }

@@ -88,9 +88,9 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, wandb_isolation: dict[st
 class Terminal:
     """A `launcher submit --cluster=local` process, whose output goes to a log file."""
 
-    def __init__(self, shell: Workspace, log: Path, *arguments: str) -> None:
+    def __init__(self, shell: Workspace, log: Path, *arguments: str, python: str = sys.executable) -> None:
         self._log, self._outputs = log, shell.outputs
-        command = [sys.executable, "-m", "launcher", "submit", "--cluster=local", *arguments]
+        command = [python, "-m", "launcher", "submit", "--cluster=local", *arguments]
         with log.open("w") as out:
             self.process = subprocess.Popen(
                 command, cwd=shell.root, env=shell.env, stdin=subprocess.DEVNULL, stdout=out,

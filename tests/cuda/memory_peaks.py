@@ -1,0 +1,130 @@
+"""Run rank 0 of a group of eight GPUs, and print the peak bytes that torch's allocator reserves in each phase.
+
+Usage: ``NUM_REPLICA_GROUPS=N python -m tests.cuda.memory_peaks FLAGS…``. The other ranks and groups do not exist, so
+this makes the training loop's calls to the model, the gradient sums and the healer, without those that need gloo.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch.nn.attention import SDPBackend
+from torchtitan.models.attention import ScaledDotProductAttentionWrapper
+
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.data.step_layout import plan_layout
+from launcher.train import trainer
+from launcher.train.exchange import nccl
+from launcher.train.exchange.allreduce import TreeAllReduce
+from launcher.train.exchange.state_copy import StateCopy
+from launcher.train.gradients import gradient_sum
+from launcher.train.gradients.shards import local_shard
+from launcher.train.gradients.weight_hash import AsyncWeightHash
+from launcher.train.membership.heal import Healer
+from launcher.train.models import memory_estimate
+from tests.cuda.peers import connect
+
+RANKS = 8
+TIMEOUT = timedelta(minutes=5)
+
+
+class Rank:
+    def __init__(self, flags: Sequence[str], settings: RankSettings) -> None:
+        trainer.load_torchtitan(settings)
+        from launcher.train import titan
+
+        config = titan.load_config(flags)
+        training = config.training
+        self._model = titan.TitanModel(config, 0, settings)
+        self._samples = torch.zeros(training.local_batch_size, training.seq_len + 1, dtype=torch.int64).pin_memory()
+        self._micro_batches = training.global_batch_size // training.local_batch_size // RANKS
+        self._group = nccl.create_group(TIMEOUT)
+        exchange = TreeAllReduce(self._group, self._model.device, over_tcp=False)
+        exchange.overlaps = True
+        self._sums = gradient_sum.GradientSum(
+            self._model.parameters(), self._micro_batches, exchange, groups=self._model.planned_groups
+        )
+
+    def train_step(self, groups: int) -> None:
+        model, sums = self._model, self._sums
+        connect(self._group, groups)
+        layout = plan_layout(self._micro_batches, groups)
+        sums.start_step(layout, 0)
+        for number in layout.shares[0]:
+            sums.start_micro_batch(number)
+            model.forward_backward(self._samples, self._samples.numel())
+        AsyncWeightHash(model.parameters())
+        sums.flush()
+        sums.assign_gradients()
+        model.local_squared_norm()
+        model.prepare_update(sums.buffers)
+        sums.finish()
+        model.clip_gradients([4.0])
+        model.optimizer.step()
+        model.optimizer.zero_grad()
+        model.discard_update()
+
+    def heal(self, sources: dict[int, int]) -> None:
+        """Take part in a heal as member 0. A receiver keeps its old state until the end, which needs most memory."""
+        connect(self._group)
+        copy = StateCopy(
+            group=self._group,
+            member_index=0,
+            num_members=2,
+            sources=sources,
+            device=self._model.device,
+            over_tcp=False,
+            timeout=TIMEOUT,
+        )
+        healer = Healer(mock.Mock(), mock.MagicMock(), b"")
+        heal = partial(healer.receive, is_disposable=False) if copy.is_receiver else healer.send
+        with (
+            mock.patch.object(healer, "_verify_members"),
+            mock.patch.object(healer, "_copy", lambda manager, tensors: copy.transfer(copy.split(tensors))),
+        ):
+            heal(mock.Mock(), [local_shard(tensor) for tensor in self._model.state()])
+        assert self._group.errored() is None
+
+
+def allocate_untouched(like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Allocate pinned buffers without writing to them, so that they use no physical memory."""
+    lengths = [len(tensor) for tensor in like]
+    return list(torch.empty(sum(lengths), dtype=like[0].dtype, pin_memory=True).split(lengths))
+
+
+def main() -> None:
+    ScaledDotProductAttentionWrapper.sdpa_backends = [SDPBackend.FLASH_ATTENTION]  # cuDNN has no stub.
+    mock.patch.object(gradient_sum, "allocate_host_buffers", allocate_untouched).start()
+    mock.patch.object(memory_estimate, "host_memory_limit", return_value=1 << 40).start()
+    nccl.set_connect_timeout(TIMEOUT)
+    dist.init_process_group("nccl", rank=0, world_size=RANKS, store=dist.HashStore())
+    settings = RankSettings.from_env()
+    rank = Rank(sys.argv[1:], settings)
+
+    phases = {
+        "all groups": partial(rank.train_step, settings.num_groups),
+        "heal as source": partial(rank.heal, {1: 0}),
+        "heal as receiver": partial(rank.heal, {0: 1}),
+    }
+    for groups in sorted({settings.num_groups - 1, 1}, reverse=True):
+        phases[f"{groups} left"] = partial(rank.train_step, groups)
+    peaks = {}
+    for name, phase in phases.items():
+        phase()
+        peaks[name] = torch.cuda.max_memory_reserved()
+        torch.cuda.empty_cache()  # Each connection does this too.
+        torch.cuda.reset_peak_memory_stats()
+    print(f"\npeaks: {json.dumps(peaks)}", flush=True)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()
