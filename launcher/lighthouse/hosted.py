@@ -23,9 +23,6 @@ from launcher.lighthouse.process import start_supervisor
 from launcher.lighthouse.registry import Address, LighthouseDir
 from launcher.run.directory import Outputs
 
-#: Timeout for the start, which competes with the ranks for CPUs. Another group may take over in the meantime.
-START_TIMEOUT_SECONDS = 300.0
-
 
 def start_hosted(folder: LighthouseDir, host: str, heartbeat_ms: int, replaces: int) -> Address:
     """Start the successor of generation ``replaces`` and return its address once it responds, or raise KitError.
@@ -34,8 +31,7 @@ def start_hosted(folder: LighthouseDir, host: str, heartbeat_ms: int, replaces: 
     """
     command = [*module_argv(__name__), str(folder.path.absolute()), host, str(heartbeat_ms), str(replaces)]
     log = folder.path / f"supervisor.{socket.gethostname()}.log"  # The lost host may still have its log open.
-    env = without_job_variables(os.environ)
-    return start_supervisor(die_with_parent_argv(command), folder, log, env, START_TIMEOUT_SECONDS)
+    return start_supervisor(die_with_parent_argv(command), folder, log, without_job_variables(os.environ))
 
 
 def main() -> None:

@@ -15,12 +15,14 @@ from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import probe_disk_full
 from launcher.common.import_paths import module_argv
 from launcher.common.system import CommandRunner, run, start_detached, wait_until
-from launcher.lighthouse.client import status_problem
+from launcher.lighthouse.client import connection_problem, status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
 from launcher.slurm.commands import Slurm
 
-#: Timeout for a new lighthouse to start serving.
-START_TIMEOUT_SECONDS = 30.0
+#: Timeout for a new lighthouse to start serving, which can be slow on a busy machine.
+START_TIMEOUT_SECONDS = 300.0
+#: Replaces `START_TIMEOUT_SECONDS` if not even the supervisor responds at the address that it has published.
+WRONG_ADDRESS_TIMEOUT_SECONDS = 30.0
 #: Timeout for the supervisor to exit after a signal.
 STOP_TIMEOUT_SECONDS = 15.0
 #: Command that queries whether systemd kills a user's processes at logout.
@@ -84,7 +86,7 @@ def check_name_ownership(folder: LighthouseDir) -> None:
 
 
 def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
-    """Start a detached lighthouse and return its address if it responds within 30 s, or else terminate it and raise.
+    """Start a detached lighthouse and return its address if it responds in time, or else terminate it and raise.
 
     Args:
         args: The command-line arguments, starting with ``lighthouse``. ``--detach`` is removed.
@@ -94,11 +96,11 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
             output or a diagnosis. This is a UsageError if the supervisor exited with one.
     """
     command = [*module_argv("launcher"), *(arg for arg in args if arg != "--detach")]
-    return start_supervisor(command, folder, folder.supervisor_log, env, START_TIMEOUT_SECONDS)
+    return start_supervisor(command, folder, folder.supervisor_log, env)
 
 
 def start_supervisor(
-    command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None, timeout: float
+    command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None
 ) -> Address:
     """Run a supervisor's ``command`` in the background, with the results that `start_lighthouse` describes."""
     folder.path.mkdir(parents=True, exist_ok=True)
@@ -106,8 +108,16 @@ def start_supervisor(
         log_offset = log.tell()
         process = start_detached(command, log, env)
 
+    def has_started_or_exited() -> bool:
+        return process.poll() is not None or _serving_address(folder, process.pid) is not None
+
     try:
-        wait_until(lambda: process.poll() is not None or _serving_address(folder, process.pid) is not None, timeout)
+        if not wait_until(has_started_or_exited, WRONG_ADDRESS_TIMEOUT_SECONDS):
+            wait_until(
+                lambda: has_started_or_exited() or _has_wrong_address(folder, process.pid),
+                START_TIMEOUT_SECONDS - WRONG_ADDRESS_TIMEOUT_SECONDS,
+                interval=1.0,
+            )
         if address := _serving_address(folder, process.pid):
             return address
     except BaseException:  # Ctrl-C
@@ -122,6 +132,12 @@ def start_supervisor(
         raise KitError(problem)
     detail = f" ({disk_error})" if (disk_error := probe_disk_full(folder.path)) else " and produced no output"
     raise error_type(output.removeprefix("error: ") or f"the lighthouse did not start{detail}")
+
+
+def _has_wrong_address(folder: LighthouseDir, pid: int) -> bool:
+    """Return True if supervisor ``pid`` has published an address that accepts no connection."""
+    address = folder.address()
+    return address is not None and address.pid == pid and bool(connection_problem(address.url))
 
 
 def _unreachable_reason(folder: LighthouseDir, pid: int) -> str:

@@ -6,11 +6,13 @@ import getpass
 import os
 import resource
 import socket
+import sys
 from pathlib import Path
 
 import pytest
 
-from launcher.common.errors import UsageError
+from launcher.common.errors import KitError, UsageError
+from launcher.common.network import free_port
 from launcher.lighthouse import Address, LighthouseDir, process
 from launcher.lighthouse.process import KILL_USER_PROCESSES_QUERY, check_name_ownership, early_exit_risk
 from launcher.lighthouse.relay import Relay
@@ -91,3 +93,17 @@ def test_lighthouse_name_of_another_user_is_rejected_if_running_or_directory_is_
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(UsageError, match="another user has a lighthouse"):
         check_name_ownership(folder)
+
+
+def test_slow_start_is_awaited_until_its_address_proves_wrong(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(process, "WRONG_ADDRESS_TIMEOUT_SECONDS", 0.0)
+    script = f"""
+import json, os, pathlib, time
+time.sleep(0.2)
+draft = pathlib.Path({str(tmp_path)!r}, "draft")
+draft.write_text(json.dumps(dict(url="http://127.0.0.1:{free_port()}", host="", pid=os.getpid(), identity="", user="")))
+draft.rename(draft.with_name("address.1.json"))
+time.sleep(60)
+"""
+    with pytest.raises(KitError, match="must be an address of this machine"):
+        process.start_supervisor([sys.executable, "-c", script], LighthouseDir(tmp_path), tmp_path / "log", None)
