@@ -238,3 +238,18 @@ def outer_optimizer(fragment: Fragment) -> torch.optim.Optimizer:
 def perform_sync(method: LocalSGD) -> None:
     """Average the weights across the groups, and vote on the commit."""
     method._perform_sync()
+
+
+def perform_fragment_sync(fragment: Fragment) -> None:
+    """Wait for a DiLoCo fragment's transfer and vote on the commit. The weights change only if the vote succeeds.
+
+    Works around: torchft 2026.10.26 resets the fragment to the global weights if the vote fails.
+    """
+    from torch.distributed.tensor import DTensor
+
+    local_weights = fragment._local_parameters  # torchft fills this dictionary, and then replaces it with a new one.
+    if fragment.perform_sync():
+        return
+    for name, parameter in fragment._model_fragment.named_parameters():
+        shard = parameter.data.to_local() if isinstance(parameter, DTensor) else parameter.data
+        shard.copy_(local_weights[name])

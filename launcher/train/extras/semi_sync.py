@@ -7,38 +7,58 @@ gradient sums, the result depends on which groups took part.
 The averaging and the outer optimizer come from torchft 2026.10.26, but this module schedules the syncs, by step number.
 With torchft's schedule, a late group would train alone for a full period and then discard that work when it heals at
 its first sync. Here a group joins the quorum before its first step.
+
+These invariants hold, and `tests/simulation/protocol/` checks them:
+
+1. A failed sync changes no weights. The groups repeat it at once, in a new quorum.
+2. Progress is the step of the latest sync. The torchft manager's step is derived from it (`count_syncs`).
+3. If all groups leave, the latest sync is saved, unless the first `NUM_SAVERS` of its members have all failed.
+
+Groups that leave as the last ones start an *early sync*, which covers all fragments and does not move the schedule.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from launcher.common.events.event_types import ProgressEvent, WeightsEvent
+from launcher.common.events.event_types import LeaveEvent, ProgressEvent, WeightsEvent
 from launcher.common.protocol.exit_causes import Cause
 from launcher.common.protocol.rank_settings import RankSettings
-from launcher.common.protocol.torchft_adapter import outer_optimizer, perform_sync, read_sync_schedule
+from launcher.common.protocol.torchft_adapter import (
+    outer_optimizer,
+    perform_fragment_sync,
+    perform_sync,
+    read_sync_schedule,
+)
 from launcher.config.config_type import JobConfig
 from launcher.train.gradients.shards import local_shard
-from launcher.train.gradients.weight_hash import weight_hash
+from launcher.train.gradients.weight_hash import group_digest, weight_hash
 from launcher.train.loop import Trainer
+from launcher.train.membership.departure import Departure
 from launcher.train.membership.heal import transfer_timeout
 from launcher.train.membership.membership import Membership
-from launcher.train.quorum.collectives import StepFailedError, abort_step
+from launcher.train.quorum.collectives import StepFailedError, abort_step, gather_over_groups, max_over_ranks
 from launcher.train.quorum.manager import SingleGroupManager
 from launcher.train.quorum.step_messages import StepRequests
+from launcher.train.rank import run_is_cancelled
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.titan import TitanModel, build_semi_sync
 from launcher.train.titan_adapter import TitanAdapter
 
 #: Minimum interval between progress events. It must be well below the 8 s after which a pause can count as a stall.
 PROGRESS_INTERVAL_SECONDS = 2.0
+#: Number of members of a sync that save it when they leave. If all of them did, they would overload the file system.
+NUM_SAVERS = 2
+#: How often a group that has to leave tries a sync.
+MAX_TRIES_BEFORE_LEAVING = 3
 
 
 class WeightSynchronizer:
@@ -49,25 +69,12 @@ class WeightSynchronizer:
     - With DiLoCo, the momentum of the outer optimizer, which applies that update.
     """
 
-    def __init__(
-        self,
-        method: LocalSGD | DiLoCo,
-        model: TitanModel,
-        wait_for_quorum: Callable[[], object],
-        on_sync: Callable[[], object],
-    ) -> None:
-        """Allocate DiLoCo's outer momentum, and register it and the global weights as extra state of ``model``.
-
-        Args:
-            wait_for_quorum: Blocks until all groups can start a sync.
-            on_sync: Called before waiting for the result of a sync.
-        """
+    def __init__(self, method: LocalSGD | DiLoCo, model: TitanModel) -> None:
+        """Allocate DiLoCo's outer momentum, and register it and the global weights as extra state of ``model``."""
         self._method = method
         schedule = read_sync_schedule(method)
         self._manager = schedule.manager
         self._module = model.module
-        self._wait_for_quorum = wait_for_quorum
-        self._on_sync = on_sync
         self.fragments = schedule.fragments
         """The model fragments that DiLoCo syncs in turn, or an empty list with LocalSGD."""
         self.interval_steps = schedule.interval_steps
@@ -76,6 +83,8 @@ class WeightSynchronizer:
         """Number of steps between sending a DiLoCo fragment and applying the result."""
         self.is_in_progress = False
         """True if a sync has started but not finished."""
+        self._fragment_index = 0
+        """The fragment of the latest sync that has started."""
 
         names = {tensor: name.removeprefix("model.") for name, tensor in model.named_state(0, 0).items()}
         momenta = {}
@@ -89,45 +98,40 @@ class WeightSynchronizer:
 
     # -- Syncing ---------------------------------------------------------------------------------
 
-    def advance(self, step: int, *, is_last: bool = False) -> bool:
-        """Start or finish a weight sync if one is due after ``step``, and return True if a sync was committed.
+    def count_syncs(self, step: int) -> int:
+        """Return the number of scheduled syncs up to ``step``, including the commit that precedes the first step."""
+        return step // self.interval_steps + 1
 
-        Starting a sync blocks until there is a quorum. All groups sync after the same steps. ``is_last`` forces a sync
-        to finish now, starting one if necessary. With DiLoCo, a sync covers only one fragment.
-        """
-        steps_left = 0 if is_last else -step % self.interval_steps
-        if not self.is_in_progress:
-            if steps_left > self._delay_steps:
-                return False
-            self._wait_for_quorum()
-            self.start_sync()
-        if steps_left and self._delay_steps:  # Training continues during the transfer.
-            return False
+    def is_due_to_start(self, step: int) -> bool:
+        """Return True if the next scheduled sync should have started after ``step``."""
+        return -step % self.interval_steps <= self._delay_steps
 
-        self._on_sync()
-        before = self._manager.current_step()
+    def is_due_to_finish(self, step: int) -> bool:
+        return step % self.interval_steps == 0
+
+    def start_sync(self, turn: int) -> None:
+        """Start a sync with all groups. DiLoCo sends one fragment, which it selects round-robin by ``turn``."""
+        self.is_in_progress = True
         if self.fragments:
-            self._current_fragment.perform_sync()
+            self._fragment_index = turn % len(self.fragments)
+            self.fragments[self._fragment_index].prepare_sync()
+
+    def finish_sync(self, step: int) -> bool:
+        """Wait for the sync and apply it as that of ``step``, or return False and change nothing if it has failed."""
+        previous_count, count = self._manager.current_step(), self.count_syncs(step)
+        self._manager.load_state_dict({"step": count - 1, "batches_committed": 0})  # The commit adds 1.
+        if self.fragments:
+            perform_fragment_sync(self.fragments[self._fragment_index])
         else:
             perform_sync(self._method)
         self.is_in_progress = False
-        return bool(self._manager.current_step() > before)
+        if torch.accelerator.is_available():
+            torch.accelerator.synchronize()  # DiLoCo copies its weights asynchronously.
 
-    def start_sync(self) -> None:
-        """Mark a sync as started and, with DiLoCo, send the current fragment. All groups must call this."""
-        self.is_in_progress = True
-        if self.fragments:
-            self._current_fragment.prepare_sync()
-
-    @property
-    def _current_fragment(self) -> Any:
-        """The fragment to sync next. A failed sync is retried with the same fragment."""
-        return self.fragments[self._manager.current_step() % len(self.fragments)]
-
-    def sync_all_fragments(self) -> None:
-        """Run one blocking sync per DiLoCo fragment, or one for LocalSGD, without retrying a sync that fails."""
-        for _ in self.fragments or [None]:
-            self.advance(0)
+        if self._manager.current_step() == count:
+            return True
+        self._manager.load_state_dict({"step": previous_count, "batches_committed": 0})
+        return False
 
     # -- Global weights --------------------------------------------------------------------------
 
@@ -166,6 +170,8 @@ class SemiSyncMembership(Membership):
     """Membership of a group that trains independently between syncs. The torchft manager counts syncs, not steps."""
 
     _syncs_every_step = False
+    synchronizer: WeightSynchronizer
+    """Set before the first quorum. Creating it requires the manager."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Set up the membership with a local step counter, and defer loading a checkpoint until the first quorum."""
@@ -197,6 +203,41 @@ class SemiSyncMembership(Membership):
         _, own_step, self.synced_step = steps
         self.local_manager.load_state_dict({"step": own_step})
 
+    def _may_abandon_quorum(self) -> bool:
+        """Keep waiting if the run is cancelled, because the other groups then join an early sync after their step."""
+        return self._stop_request.is_set and not run_is_cancelled(self._settings)
+
+    def abandon_sync_if_leaving(self) -> None:
+        """Set `is_cut_off` if this group has to leave. All ranks must call this."""
+        (must_leave,) = max_over_ranks(self._stop_request.is_set)
+        self.is_cut_off |= bool(must_leave)
+
+    def _weights_digest(self) -> int:
+        """Return a hash of the latest sync's step and of DiLoCo's global state. All ranks must call this."""
+        return group_digest(self._model.extra_state()) ^ self.synced_step
+
+    def _on_checkpoint_loaded(self, step: int) -> None:
+        """Adopt the checkpoint as the latest sync, but count it only after a commit, so that live weights win."""
+        super()._on_checkpoint_loaded(self.synchronizer.count_syncs(step) - 1)
+        self.set_synced_step(step)
+        self.synchronizer.save_as_global_weights()
+
+    def set_synced_step(self, step: int) -> None:
+        """Continue from ``step``, at which all groups have the same global weights."""
+        self.synced_step = step
+        self.local_manager.load_state_dict({"step": step})
+
+    @property
+    def needs_first_commit(self) -> bool:
+        """True if the state comes from the seed or a checkpoint, and no quorum has committed it yet."""
+        return self.manager.current_step() < self.synchronizer.count_syncs(self.synced_step)
+
+    def _quorum_step(self) -> int:
+        """Return the step of the upcoming scheduled sync, or that of the state before its first commit."""
+        if self.needs_first_commit:
+            return self.synced_step
+        return self.manager.current_step() * self.synchronizer.interval_steps
+
     def on_step_committed(self, requests: StepRequests) -> None:
         """Mark this group as having trained, and periodically record its progress on rank 0.
 
@@ -225,14 +266,12 @@ class SemiSyncTrainer(Trainer):
             config.fault_tolerance.process_group = "gloo"
         super().__init__(config, recorder, titan, settings)
         method = build_semi_sync(config, self._membership.manager, self._model)
-        self._synchronizer = WeightSynchronizer(
-            method, self._model, self._wait_for_sync_quorum, self._record_busy_syncing
-        )
+        self._synchronizer = self._membership.synchronizer = WeightSynchronizer(method, self._model)
         self._saves.allocate_staging()  # The state now includes DiLoCo's tensors.
         self._has_joined = False
         """True if this group has joined a quorum since it started."""
-        self._quorum_wait_seconds = 0.0
-        """Time spent waiting for the other groups before the latest sync."""
+        self._is_saver = False
+        """True if this group was among the first `NUM_SAVERS` members of its latest sync."""
         if recorder.rank == 0:
             recorder.record(ProgressEvent(joining=True))
 
@@ -241,129 +280,136 @@ class SemiSyncTrainer(Trainer):
         """The local manager, which counts this group's steps without involving other groups."""
         return self._membership.local_manager
 
-    # -- Joining the quorum ----------------------------------------------------------------------
-
-    def _try_join_quorum(self) -> bool:
-        """Wait for a new quorum, healing or loading a checkpoint if needed, and return False if the attempt fails.
-
-        The caller must then retry. A failed quorum also aborts the connections to the other groups.
-        """
-        membership = self._membership
-        membership.require_quorum()
-        try:
-            return membership.try_start_step(self._load_checkpoint)
-        except StepFailedError:
-            abort_step(membership.manager)
-            return False
-
-    def _record_busy_syncing(self) -> None:
-        """Record a ``busy`` event that suspends hang detection during a sync, for as long as a heal may take."""
-        self._membership.record_busy("sync")
-
-    def _wait_for_sync_quorum(self) -> None:
-        """Mark this group as busy, retry without a limit until it has joined a quorum, and record the waiting time."""
-        self._record_busy_syncing()
-        started = time.perf_counter()
-        while not self._try_join_quorum():
-            pass
-        self._quorum_wait_seconds = time.perf_counter() - started
-        self._timer.add_elapsed("wait", started)
-
-    def _load_checkpoint(self) -> int:
-        """Load the checkpoint, if there is one, and return the number of syncs up to its step.
-
-        The checkpoint also sets the global weights, the local step and the latest synced step. The returned number is
-        that of a run without failures. torchft compares it to determine which group is ahead.
-        """
-        step = self._saves.load()
-        self._manager.load_state_dict({"step": step})
-        self._membership.synced_step = step
-        self._synchronizer.save_as_global_weights()
-        return math.ceil(step / self._synchronizer.interval_steps)
+    # -- Before and after a step -----------------------------------------------------------------
 
     def _try_start_step(self) -> bool:
         """Return True if a step can start, which requires only that this group has joined a quorum once.
 
-        Until then, each call tries to join a quorum and returns False, even if it succeeds. On joining, the group takes
-        part in the sync that the other groups have just started, if any, and validates if due. Later steps start
-        without waiting for the other groups.
+        Until then, each call tries to join and returns False, so that the caller checks whether the run is complete.
+        A group that heals takes part in the sync that the other groups have just started.
         """
         if self._has_joined:
             return True
-        if not self._try_join_quorum():
-            return False
-
-        step = self._manager.current_step()
-        if self._membership.has_trained:  # The other groups have just started a sync.
-            self._has_joined = True
-            self._synchronizer.start_sync()
-            self._after_step(step)
-        elif self._membership.manager.should_commit():  # After this commit, any group that starts must heal.
-            self._has_joined = True
-            self._validate_if_due(step - 1)
-        if self._has_joined:  # Waiting for the other groups does not count as step time.
-            self._timer.reset()
-            self._metrics.reset_throughput()
-        return False  # Have the caller recheck the step, because the run may already be complete.
-
-    def _leave_if_due(self, step: int) -> bool:
-        """Unless a sync is in progress, decide with all ranks whether to leave, and if so shut down and return True.
-
-        If no other group continues training, the group first syncs and saves.
-        """
-        # Leaving during a sync would make the all-reduce fail for the other groups.
-        return not self._synchronizer.is_in_progress and super()._leave_if_due(step)
-
-    # -- After a step ----------------------------------------------------------------------------
+        if not self._try_sync():
+            if self._membership.needs_first_commit:
+                return False
+            self._sync()  # This group has healed, and now repeats the sync like any other member.
+        self._has_joined = True
+        self._timer.reset()  # Waiting for the other groups does not count as step time.
+        self._metrics.reset_throughput()
+        return False
 
     def _after_step(self, step: int) -> None:
-        """Sync the weights if a sync is due, and call `_after_sync` to save and validate if it was committed.
+        """Start or finish a sync if that is due, and repeat a sync that fails."""
+        if self._synchronizer.is_in_progress:
+            if not self._finish_sync_if_due():
+                self._sync()
+        elif self._synchronizer.is_due_to_start(step) or step == self._config.training.steps:
+            self._sync()
 
-        If the sync after the run's last step fails, the local step is rewound, so that the group repeats the steps
-        whose progress was lost.
-        """
-        is_last = step == self._config.training.steps
-        self._quorum_wait_seconds = 0.0
-        started = time.perf_counter()
-        has_synced = self._synchronizer.advance(step, is_last=is_last)
-        self._timer.add_elapsed("exchange", started + self._quorum_wait_seconds)
+    # -- Syncing ---------------------------------------------------------------------------------
 
-        if has_synced:
-            self._after_sync()
-        elif is_last:
-            # The final sync failed, which loses the progress since the previous sync.
-            self._manager.load_state_dict(
-                {"step": max(step - self._synchronizer.interval_steps, self._membership.synced_step)}
-            )
+    def _sync(self, *, is_leaving: bool = False) -> None:
+        """Call `_try_sync` until it succeeds, or until this group has to leave and gives up."""
+        for tries in itertools.count(1):
+            self._membership.record_busy("sync")
+            if self._membership.is_cut_off or self._try_sync(is_leaving=is_leaving):
+                return
+            if tries >= MAX_TRIES_BEFORE_LEAVING:
+                self._membership.abandon_sync_if_leaving()
 
-    def _after_sync(self) -> None:
-        """Record the step and the weight hash of a committed sync, then save a checkpoint and validate if due.
+    def _try_sync(self, *, is_leaving: bool = False) -> bool:
+        """Join a new quorum and sync with its members, or return False if the caller must retry.
 
-        Only the first group of the quorum saves. Values derived from the weights, such as float8 scales, are
-        recomputed.
+        The quorum may make this group heal or load a checkpoint, which changes its step. A scheduled sync with a delay
+        is still in progress when this returns.
         """
         membership = self._membership
-        step = self._manager.current_step()
-        since = membership.synced_step
-        membership.synced_step = step
+        started = time.perf_counter()
+        membership.require_quorum()
+        try:
+            if not membership.try_start_step(self._saves.load):
+                return False
+            early_step = self._agree_on_early_sync(is_leaving=is_leaving)
+        except StepFailedError:
+            abort_step(membership.manager)
+            return False
+        finally:
+            self._timer.add_elapsed("wait", started)
 
-        if torch.accelerator.is_available():
-            torch.accelerator.synchronize()  # DiLoCo copies its weights asynchronously.
-        self._model.on_weights_changed()
-        syncs = membership.manager
+        if membership.needs_first_commit:
+            return self._commit_initial_state()
+        if early_step:
+            return self._sync_early(early_step)
+        started = time.perf_counter()
+        self._synchronizer.start_sync(turn=membership.manager.current_step())
+        self._timer.add_elapsed("exchange", started)
+        return self._finish_sync_if_due()
+
+    def _agree_on_early_sync(self, *, is_leaving: bool) -> int:
+        """Return the highest step of the quorum's members if any of them needs an early sync, or else 0."""
+        step = self._manager.current_step()
+        is_scheduled = step > self._membership.synced_step and self._synchronizer.is_due_to_start(step)
+        members = gather_over_groups(self._membership.manager, is_leaving or not is_scheduled, step)
+        needs_early_sync, steps = zip(*members, strict=True)
+        return max(steps) if any(needs_early_sync) else 0
+
+    def _commit_initial_state(self) -> bool:
+        """Commit without an exchange, so that any later group must heal, and validate if due. Return the vote."""
+        if not self._membership.manager.should_commit():
+            return False
+        self._validate_if_due(self._manager.current_step() - 1)
+        return True
+
+    def _finish_sync_if_due(self) -> bool:
+        """Finish the scheduled sync unless it is delayed, and save and validate if due. Return False if it fails."""
+        membership = self._membership
+        step, since = self._manager.current_step(), membership.synced_step
+        if not (self._synchronizer.is_due_to_finish(step) or step == self._config.training.steps):
+            return True
+        if not self._finish_sync(step):
+            return False
         self._recorder.record(
             WeightsEvent(
-                step=syncs.current_step(),
+                step=membership.manager.current_step(),
                 quorum_id=membership.quorum_id,
                 hash=weight_hash(self._synchronizer.global_weight_tensors()),
                 **self._timer.take_report(),
             )
         )
+        self._save_if_due(since)
+        self._validate_if_due(since)
+        return True
 
-        if self._saves.is_due(step, since) and syncs.participating_rank() == 0:
+    def _sync_early(self, step: int) -> bool:
+        """Sync all fragments as of ``step`` and save if due, or return False if a fragment fails."""
+        since = self._membership.synced_step
+        for turn in range(max(1, len(self._synchronizer.fragments))):
+            self._synchronizer.start_sync(turn)
+            if not self._finish_sync(step):
+                return False
+        self._save_if_due(since)
+        return True
+
+    def _finish_sync(self, step: int) -> bool:
+        """Wait for the running sync and make ``step`` the latest synced step, or return False if the sync fails."""
+        membership = self._membership
+        membership.record_busy("sync")
+        started = time.perf_counter()
+        is_committed = self._synchronizer.finish_sync(step)
+        self._timer.add_elapsed("exchange", started)
+        if is_committed:
+            membership.set_synced_step(step)
+            self._is_saver = membership.manager.participating_rank() < NUM_SAVERS
+            self._model.on_weights_changed()
+        return is_committed
+
+    def _save_if_due(self, since: int) -> None:
+        """Save the global weights in the quorum's first group, if a checkpoint became due after step ``since``."""
+        step = self._membership.synced_step
+        if self._saves.is_due(step, since) and self._membership.manager.participating_rank() == 0:
             with self._synchronizer.use_global_weights():
                 self._saves.save(step)
-        self._validate_if_due(since)
 
     def _validate_if_due(self, since: int) -> None:
         """Validate the global weights together with the other groups, if validation became due after step ``since``.
@@ -380,15 +426,41 @@ class SemiSyncTrainer(Trainer):
         if manager.errored():
             abort_step(manager)  # Otherwise the next sync would use the failed connections.
 
-    def _save_before_leaving(self, step: int) -> None:
-        """Try once to sync any unsynced progress, then save the global weights if this group is the quorum's first."""
-        if step != self._membership.synced_step or len(self._synchronizer.fragments) > 1:
-            self._synchronizer.sync_all_fragments()
-        if self._membership.manager.participating_rank() == 0:
-            with self._synchronizer.use_global_weights():
-                super()._save_before_leaving(step)
+    # -- Shutdown --------------------------------------------------------------------------------
+
+    def _leave_if_due(self, step: int) -> bool:
+        """Unless a sync is in progress, decide with all ranks whether to leave, and if so shut down and return True.
+
+        A group that leaves last first syncs its progress. A saver then saves, because the others may leave too.
+        """
+        if self._synchronizer.is_in_progress:  # Leaving would make the all-reduce fail for the other groups.
+            return False
+        departure = self._membership.decide_departure()
+        if departure is Departure.STAYS:
+            return False
+
+        self._recorder.record(LeaveEvent(step=step))
+        print(f"leaving the run after step {step}", flush=True)
+        has_unsynced_progress = step != self._membership.synced_step or len(self._synchronizer.fragments) > 1
+        if departure is Departure.LEAVES_LAST and has_unsynced_progress:
+            self._sync(is_leaving=True)
+        must_save = self._is_saver and departure is not Departure.LEAVES
+        if must_save:
+            self._save_latest_sync()
+        self._shut_down(others_train_on=not must_save)
+        return True
+
+    def _save_latest_sync(self) -> None:
+        """Start a final save of DiLoCo's global weights. LocalSGD keeps no such copy, and saves its local progress."""
+        has_global_copy = bool(self._synchronizer.fragments)
+        step = self._membership.synced_step if has_global_copy else self._manager.current_step()
+        with self._synchronizer.use_global_weights():
+            self._saves.save(step, is_last=True)
 
     def _finish_run(self) -> None:
-        """Print the fingerprint of the global weights, shut down and record the end of the run."""
+        """Print the fingerprint of the global weights and end the run, or leave if the last sync was abandoned."""
+        if self._membership.is_cut_off:
+            self._leave_if_due(self._manager.current_step())
+            return
         with self._synchronizer.use_global_weights():
             super()._finish_run()

@@ -17,6 +17,8 @@ class Departure(Enum):
     """All groups leave, and this one keeps its state until the first one has saved it."""
     LEAVES_LAST = auto()
     """No group is known to continue training, so this group saves a checkpoint."""
+    LEAVES_BETWEEN_SYNCS = auto()
+    """With LocalSGD and DiLoCo, this group cannot determine whether the members of its latest sync still train."""
 
 
 class DepartureFacts(NamedTuple):
@@ -58,7 +60,7 @@ def choose_departure(facts: DepartureFacts) -> Departure:
     6. The groups voted on leaving. It leaves. If all leave, the first acts as the last group, with a backup.
     7. No vote was possible, and the run is cancelled. Every group leaves as the last group.
     8. No vote was possible because a step failed. It stays until the next quorum shows whether it is the last
-       group. With LocalSGD and DiLoCo, it leaves instead.
+       group. With LocalSGD and DiLoCo, it leaves between syncs instead.
     """
     if facts.is_cut_off:
         return Departure.LEAVES_LAST if facts.has_trained else Departure.LEAVES
@@ -76,4 +78,4 @@ def choose_departure(facts: DepartureFacts) -> Departure:
         return Departure.LEAVES
     if facts.is_cancelled:
         return Departure.LEAVES_LAST
-    return Departure.STAYS if facts.syncs_every_step else Departure.LEAVES
+    return Departure.STAYS if facts.syncs_every_step else Departure.LEAVES_BETWEEN_SYNCS

@@ -131,7 +131,7 @@ class Membership:
 
         self.needs_quorum = True
         """True if the next step must start with a new quorum. Only `require_quorum` and `_end_step` change it."""
-        self._is_cut_off = False
+        self.is_cut_off = False
         """True if this group has to leave and could not get a quorum."""
         self.needs_quorum_always = settings.quorum_each_step
         self._requests = StepRequests()
@@ -182,7 +182,7 @@ class Membership:
             hostname=host,
             timeout=2 * self._timeout,
             nccl=self._network.allreduce_group,
-            must_leave=lambda: self._syncs_every_step and self._stop_request.is_set,
+            must_leave=self._may_abandon_quorum,
         )
         if self._recorder.rank == 0:
             self._lighthouse = LighthouseWatcher(partial(read_lighthouse_status, os.environ["TORCHFT_LIGHTHOUSE"]))
@@ -190,6 +190,10 @@ class Membership:
         if self._syncs_every_step and not self.needs_quorum_always:
             self._lateness = self._watch_lateness(manager)
         return manager
+
+    def _may_abandon_quorum(self) -> bool:
+        """Return True if this rank should leave instead of waiting long for a quorum."""
+        return self._stop_request.is_set
 
     def _watch_lateness(self, manager: TrainerManager) -> LatenessWatch:
         """Start and return the lateness watch, which connects to the lighthouse's supervisor on the first ranks."""
@@ -238,7 +242,7 @@ class Membership:
             try:
                 self.manager.start_quorum(weights_digest=self._weights_digest())
             except NoQuorumError:
-                self._is_cut_off = True
+                self.is_cut_off = True
                 return False
             run_or_fail_step(self.manager, lambda: None)  # The rendezvous may have failed on some rank.
             self._move_if_too_slow()
@@ -272,8 +276,7 @@ class Membership:
 
     def _weights_digest(self) -> int:
         """Return a hash of the state that must be the same in all groups at this step. All ranks must call this."""
-        own_weights = self._model.parameters() if self._syncs_every_step else []
-        return group_digest([*own_weights, *self._model.extra_state()])
+        return group_digest([*self._model.parameters(), *self._model.extra_state()])
 
     def _retry_transport(self) -> None:
         """Renegotiate the transport within the current quorum, which also works while the lighthouse is down."""
@@ -285,7 +288,7 @@ class Membership:
         """Load the checkpoint if that is still necessary, and return False if the group then needs another quorum.
 
         ``load`` is called only if loading was deferred and the group cannot heal, and only the first call can load.
-        Another quorum is needed if the loaded step is greater than 0. A restarted group that loads a checkpoint also
+        Another quorum is needed if the manager's step has changed. A restarted group that loads a checkpoint also
         limits its wait for the other groups to `RESTART_WAIT_SECONDS`.
         """
         if self._must_heal:
@@ -298,10 +301,17 @@ class Membership:
         self.needs_state = False
 
         step = load()
-        self.manager.load_state_dict({"step": step, "batches_committed": 0})
+        self._on_checkpoint_loaded(step)
         if step > 0 and self._has_restarted:
             self._start_deadline = min(self._start_deadline, time.monotonic() + RESTART_WAIT_SECONDS)
-        return step == 0
+        return self.manager.current_step() == 0
+
+    def _on_checkpoint_loaded(self, step: int) -> None:
+        self.manager.load_state_dict({"step": step, "batches_committed": 0})
+
+    def _quorum_step(self) -> int:
+        """Return the training step from which the quorum continues unless it loads a checkpoint."""
+        return self.manager.current_step()
 
     def _catch_up_with_checkpoint(self) -> bool:
         """Load the latest checkpoint if a member has seen one ahead of the quorum, and return whether it tried.
@@ -309,14 +319,14 @@ class Membership:
         All ranks of all groups must call this. A quorum is behind if the groups that continued without its members are
         lost. Each checkpoint is tried once, so a damaged one cannot keep the quorum from training.
         """
-        if not self._syncs_every_step:
-            return False
-        step = self.manager.current_step()
+        step = self._quorum_step()
         (seen,) = max_over_ranks(self._untried_saved_step)
-        latest = max(saved for (saved,) in gather_over_groups(self.manager, seen))
-        if latest <= step:
+        latest = max(saved for (saved,) in gather_over_groups(self.manager, seen if seen > step else 0))
+        if not latest:
             return False
-        self.manager.load_state_dict({"step": self._saves.load_if_ahead(step), "batches_committed": 0})
+        loaded_step = self._saves.load_if_ahead(step)
+        if loaded_step != step:
+            self._on_checkpoint_loaded(loaded_step)
         if self._recorder.rank == 0:  # If the checkpoint was set aside, its step may be saved again.
             self._tried_step = min(latest, self._saved_step.refresh())
         return True
@@ -413,7 +423,7 @@ class Membership:
         if any_waits:
             return False
 
-        if self._recorder.rank == 0 and self._syncs_every_step:
+        if self._recorder.rank == 0:
             self._saved_step.refresh()
         if self._catch_up_with_checkpoint():
             return False
@@ -493,8 +503,8 @@ class Membership:
 
         All ranks must call this. If any group asked to leave, the groups vote.
         """
-        facts = DepartureFacts(self.has_trained, self._syncs_every_step, self._is_cut_off)
-        if self._is_cut_off or not self.needs_quorum:
+        facts = DepartureFacts(self.has_trained, self._syncs_every_step, self.is_cut_off)
+        if self.is_cut_off or not self.needs_quorum:
             return choose_departure(facts)
 
         manager = self.manager

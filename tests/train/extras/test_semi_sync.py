@@ -95,7 +95,7 @@ def synchronizer_for(method: Any) -> Any:
 
     named = {f"model.{name}": weight for name, weight in method._model.named_parameters()}
     model: Any = types.SimpleNamespace(module=method._model, named_state=lambda *_: named, add_state=lambda *_: None)
-    return WeightSynchronizer(method, model, method._manager.start_quorum, lambda: None)
+    return WeightSynchronizer(method, model)
 
 
 class TestSyncs:
@@ -111,33 +111,27 @@ class TestSyncs:
             train()
         assert manager.calls == ["quorum", "commit"]
 
-    @pytest.mark.parametrize("make", [local_sgd, diloco])
-    def test_semi_sync_joiner_takes_part_in_sync_already_in_progress(self, make: Any) -> None:
-        manager = Peers()
-        syncs = synchronizer_for(make(manager)[0])
-        syncs.start_sync()
-        assert syncs.advance(4)
-        assert manager.calls == ["commit"]
-        assert [syncs.advance(step) for step in range(5, 9)] == [False, False, False, True]
-        assert manager.calls == ["commit", "quorum", "commit"]
+    def test_failed_diloco_sync_keeps_local_weights_that_torchft_discards(self) -> None:
+        from launcher.train.gradients.weight_hash import weight_hash
 
-    def test_diloco_joiner_applies_delayed_sync_at_same_step_as_other_groups(self) -> None:
-        """The other groups have sent a fragment, and apply the result two steps later."""
-        manager = Peers()
-        syncs = synchronizer_for(diloco(manager, fragment_sync_delay=2)[0])
-        syncs.start_sync()
-        assert [syncs.advance(step) for step in range(2, 9)] == [False, False, True, False, False, False, True]
-        assert manager.calls == ["commit", "quorum", "commit"]
+        method, train = diloco(Peers(failures=2), fragments=1)
+        syncs = synchronizer_for(method)
+        train()
+        trained = weight_hash(method._model.parameters())
+        syncs.start_sync(0)
+        assert not syncs.finish_sync(8)
+        assert weight_hash(method._model.parameters()) == trained
 
-    @pytest.mark.parametrize(("delay", "done"), [(0, 8), (0, 11), (1, 10), (1, 11), (2, 9), (2, 11)])
-    def test_diloco_sync_schedule_is_kept_after_resume_between_syncs(self, delay: int, done: int) -> None:
-        """Otherwise, the steps after the last sync would be lost. A fragment must be sent before it is applied."""
-        manager = Peers()
-        syncs = synchronizer_for(diloco(manager, fragment_sync_delay=delay)[0])
-        assert [step for step in range(done + 1, 17) if syncs.advance(step)] == [
-            step for step in (12, 16) if step > done
-        ]
-        assert manager.calls == ["quorum", "commit"] * (2 if done < 12 else 1)
+        syncs.start_sync(0)
+        assert not syncs.fragments[0].perform_sync()
+        assert weight_hash(method._model.parameters()) != trained, "`perform_fragment_sync` is no longer needed"
+
+    @pytest.mark.parametrize(("delay", "starts"), [(0, [12, 16]), (1, [11, 12, 15, 16]), (2, [10, 11, 12, 14, 15, 16])])
+    def test_diloco_sync_schedule_depends_only_on_step(self, delay: int, starts: list[int]) -> None:
+        """A group that resumes too late for the full delay must still send the fragment before it is applied."""
+        syncs = synchronizer_for(diloco(Peers(), fragment_sync_delay=delay)[0])
+        assert [step for step in range(9, 17) if syncs.is_due_to_start(step)] == starts
+        assert [step for step in range(9, 17) if syncs.is_due_to_finish(step)] == [12, 16]
 
     def test_global_weights_of_local_sgd_are_model_parameters(self) -> None:
         method, _ = local_sgd(Peers())
@@ -160,10 +154,10 @@ class TestSyncs:
             method._local_optimizer.param_groups[0]["lr"] *= lr_factor
             manager.mean = 0.5
 
-            for step in range(1, 5):
+            for _ in range(4):
                 train()
-                syncs.advance(step)
-            assert manager.current_step() == 1
+            syncs.start_sync(0)
+            assert syncs.finish_sync(4)
             before = [weight.detach().clone() for weight in method._model.parameters()]
             with syncs.use_global_weights():
                 assert all(map(torch.equal, syncs.global_weight_tensors(), method._model.parameters()))
@@ -180,6 +174,7 @@ LOCAL_SGD = ("--fault_tolerance.semi_sync_method=local_sgd", "--fault_tolerance.
 DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
 STREAMING = (*DILOCO, "--fault_tolerance.num_fragments=2", "--fault_tolerance.fragment_update_alpha=0.5")
 SAVES = ("--checkpoint.enable", "--checkpoint.interval=2")
+DELAYED = (*STREAMING, "--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=1")
 
 
 @pytest.mark.usefixtures("one_rank")
@@ -252,7 +247,7 @@ class TestTrainer:
         manager = Peers()
         instance = group(*DILOCO, *SAVES, "--fault_tolerance.group_size=2", manager=manager)
         instance.run()
-        assert manager.calls == ["quorum", "quorum", "commit", "quorum", "commit", "quorum", "commit"]
+        assert manager.calls == ["quorum", "commit"] * 3
         assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4]
 
         trainer(*SAVES, "--training.steps=5").run()
@@ -272,18 +267,67 @@ class TestTrainer:
         assert manager.calls[-2:] == ["quorum", "commit"]
         assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
 
-    def test_diloco_repeats_local_steps_if_final_sync_fails(self, group: Make, tmp_path: Path) -> None:
+    @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO, STREAMING], ids=["local-sgd", "diloco", "streaming"])
+    def test_failed_syncs_are_repeated_and_change_neither_weights_nor_sync_count(
+        self, group: Make, tmp_path: Path, method: tuple[str, ...]
+    ) -> None:
+        group(*method).run()
+        undisturbed = take_events(tmp_path)
+
         manager = Peers()
-        instance = group(*DILOCO, *SAVES, manager=manager)
+        manager.on_quorum = lambda: setattr(manager, "_failures", manager.calls.count("quorum") % 2)
+        group(*method, manager=manager).run()
+        assert manager.calls.count("failed") == manager.calls.count("commit")
+        assert take_events(tmp_path) == undisturbed
 
-        def fail_once() -> None:
-            if manager.current_step() == 2 and manager.calls.count("failed") == 0:
-                manager._failures = 1
+    def test_failed_delayed_sync_is_repeated_without_delay(self, group: Make, tmp_path: Path) -> None:
+        group(*DELAYED, "--fault_tolerance.fragment_sync_delay=0").run()
+        without_delay = take_events(tmp_path)
 
-        manager.on_quorum = fail_once
+        manager = Peers()
+        manager.on_quorum = lambda: setattr(manager, "_failures", manager.calls.count("quorum") % 2)
+        group(*DELAYED, manager=manager).run()
+        assert take_events(tmp_path) == without_delay
+
+    @pytest.mark.parametrize(
+        ("method", "rank", "saved"), [(DILOCO, 0, ["step-4"]), (LOCAL_SGD, 1, ["step-6"]), (DILOCO, 2, [])]
+    )
+    def test_first_two_members_save_when_they_leave_between_syncs(
+        self, group: Make, tmp_path: Path, method: tuple[str, ...], rank: int, saved: list[str]
+    ) -> None:
+        from launcher.train.gradients.weight_hash import weight_hash
+
+        manager = Peers()
+        manager.groups, manager.rank = 3, rank
+        flags = ("--training.steps=8", "--fault_tolerance.sync_steps=4", "--checkpoint.enable")
+        instance = group(*method, *flags, manager=manager)
+
+        def leave_after_next_step(*_: object) -> None:
+            if instance._manager.current_step() == 5:
+                signal.raise_signal(signal.SIGTERM)
+
+        instance._model.optimizer.register_step_post_hook(leave_after_next_step)
         instance.run()
-        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4, 3, 4]
-        assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
+
+        assert [path.name for path in tmp_path.glob("run/checkpoint/*")] == saved
+        expected = weight_hash(instance._synchronizer.global_weight_tensors())
+        if instance._saves.load():
+            assert weight_hash(instance._model.parameters()) == expected
+
+    def test_leaving_group_saves_previous_sync_if_last_sync_keeps_failing(self, group: Make, tmp_path: Path) -> None:
+        manager = Peers()
+        instance = group(*DILOCO, "--checkpoint.enable", manager=manager)
+
+        def fail_last_sync() -> None:
+            if instance._manager.current_step() == 4:
+                manager._failures = 1
+                signal.raise_signal(signal.SIGTERM)
+
+        manager.on_quorum = fail_last_sync
+        instance.run()
+        assert [path.name for path in tmp_path.glob("run/checkpoint/*")] == ["step-2"]
+        kinds = {json.loads(line)["kind"] for line in (tmp_path / "run.jsonl").read_text().splitlines()}
+        assert kinds & {"leave", "end"} == {"leave"}
 
     def test_infinite_gradient_in_local_sgd_exits_group_with_not_finite_cause(self, group: Make) -> None:
         """The other groups are unaffected, so this group can restart with their weights."""
@@ -316,10 +360,11 @@ class TestTrainer:
         instance.run()
 
         assert [path.name for path in (tmp_path / "run" / "checkpoint").iterdir()] == ["step-2"]
-        assert manager.calls == ["quorum", "commit", *syncs * ["quorum", "commit"]]
+        assert manager.calls == ["quorum", "commit", "quorum", *syncs * ["commit"]]
+        assert manager.current_step() == 1, "an early sync must not count"
 
     def test_diloco_group_finishes_delayed_sync_before_leaving(self, group: Make) -> None:
-        """The other groups would lose their updates of that fragment."""
+        """The other groups would have to repeat the sync."""
         manager = Peers()
         delayed = ("--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=2")
         instance = group(*DILOCO, *delayed, manager=manager)
@@ -379,14 +424,14 @@ class TestTrainer:
         late, instance = (
             group(*LOCAL_SGD, name=name, manager=manager) for name, manager in (("a", behind), ("b", ahead))
         )
-        for trainer, step in ((late, 2), (instance, 3)):
+        for trainer, step in ((late, 2), (instance, 4)):
             monkeypatch.setattr(trainer._saves, "load", lambda step=step: step)
-            assert not trainer._try_join_quorum(), "the group should request another quorum"
+            assert not trainer._try_sync(), "the group should request another quorum"
         assert behind.current_step() == 1
         assert ahead.current_step() == 2
 
         heal_with(late, state_for_heal(instance))
-        assert late._manager.current_step() == 3, "the healed group should continue at the other group's step"
+        assert late._manager.current_step() == 4, "the healed group should continue at the other group's step"
 
 
 class TestJoinTimeout:
