@@ -25,7 +25,7 @@ class Clock:
     def time(self) -> float:
         return self.now
 
-    monotonic = time
+    monotonic = perf_counter = time
 
     def after(self, seconds: float, action: Callable[[], object]) -> None:
         heapq.heappush(self._timers, (self.now + seconds, next(self._order), action))

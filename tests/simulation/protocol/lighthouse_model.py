@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 
 from launcher.lighthouse.server import STAND_IN_ADDRESS
+from launcher.lighthouse.supervisor import QUORUM_ID_MARGIN
 
 
 @dataclass
@@ -26,6 +27,7 @@ class LighthouseModel:
         self, clock: Callable[[], float], heartbeat_seconds: float, join_seconds: float, log: Callable[[bytes], object]
     ) -> None:
         self.quorum_id = 0
+        self.restarts = 0
         self.members: list[str] = []
         self.heartbeats: dict[str, float] = {}
         self.requests: dict[str, Request] = {}
@@ -59,6 +61,13 @@ class LighthouseModel:
         self._write(f"Quorum! Quorum {{ quorum_id: {self.quorum_id}, participants: [{_describe(waiting)}] }}")
         for place, request in enumerate(waiting):
             request.response = _response(self.quorum_id, waiting, place)
+
+    def restart(self) -> None:
+        """Forget the requests, heartbeats and members, and skip quorum IDs as the supervisor's new server does."""
+        self.quorum_id += QUORUM_ID_MARGIN
+        self.members, self.heartbeats, self.requests = [], {}, {}
+        self.restarts += 1
+        self._write("Lighthouse listening on: http://127.0.0.1:1")
 
     def status(self) -> bytes:
         alive, waiting = self._alive_and_waiting()
