@@ -198,6 +198,23 @@ def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_da
     assert late._saves.lineage == ahead._saves.lineage != ()
 
 
+@pytest.mark.parametrize("witness", ["rank", "group"])
+def test_rank_loads_newer_checkpoint_that_only_another_rank_or_group_has_listed(
+    trainer: Make, monkeypatch: pytest.MonkeyPatch, witness: str
+) -> None:
+    """Only rank 0 lists the checkpoints, and a new one appears later on some nodes than on others."""
+    membership = simulated_membership(trainer(), FakePeers(), manager := FakeManager(2, step=1))
+    monkeypatch.setattr(membership._saves, "load_if_ahead", lambda step: 3)
+    assert not membership._catch_up_with_checkpoint()
+
+    if witness == "rank":
+        monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda seen: [max(seen, 3)])
+    else:
+        monkeypatch.setattr(manager, "add_others", lambda total, operation: total[1].fill_(3))
+    assert membership._catch_up_with_checkpoint()
+    assert manager.step == 3
+
+
 @pytest.mark.parametrize(("others", "error", "all_leave"), [(1, None, True), (0, None, False), (1, OSError(), False)])
 def test_leaving_group_counts_as_last_only_if_vote_succeeds_and_all_groups_leave(
     trainer: Make, others: int, error: Exception | None, all_leave: bool

@@ -1,0 +1,50 @@
+"""Tests of the corrections to the lighthouse's quorum: who heals from whom, and which quorums are rejected."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from launcher.train.quorum.stand_ins import StandInFilter, choose_heal_sources, without_stand_ins
+
+
+def response(weights: str, quorum_id: int = 1, place: int = 0) -> SimpleNamespace:
+    """Return a quorum at step 5. Each letter is the weights of one member, and a dash is a stand-in."""
+    return SimpleNamespace(
+        quorum_id=quorum_id,
+        replica_ids=[f"group{number}" for number in range(len(weights))],
+        reconfigure_handles=["" if each == "-" else json.dumps({"step": 5, "weights": each}) for each in weights],
+        replica_rank=place,
+        max_step=5,
+        max_world_size=len(weights.replace("-", "")),
+    )
+
+
+def request(member: StandInFilter, *responses: SimpleNamespace) -> int:
+    """Return the ID of the first quorum that ``member`` accepts."""
+    remaining = iter(responses)
+    arguments = {"step": 5, "group_rank": 0, "commit_failures": 0, "reconfigure_handle": "{}"}
+    return member.request(lambda **_: next(remaining), **arguments).quorum_id
+
+
+@pytest.mark.parametrize(("weights", "sources"), [("aaa", {}), ("baa", {0: 1}), ("aab", {2: 0}), ("ab", {1: 0})])
+def test_minority_heals_from_majority(weights: str, sources: dict[int, int]) -> None:
+    assert choose_heal_sources(response(weights), group_rank=0) == sources
+
+
+@pytest.mark.parametrize("place", range(3))
+def test_every_member_takes_part_in_repair_and_needs_new_quorum_id_for_it(place: int) -> None:
+    """The members of a quorum with an unchanged ID skip the heal."""
+    member = StandInFilter(f"group{place}")
+    assert [request(member, response("aaa", 1, place)) for _ in range(2)] == [1, 1]
+    assert request(member, response("aab", 1, place), response("aab", 2, place)) == 2
+    assert member.heal_sources == {2: 0}
+
+
+def test_quorum_is_rejected_if_only_stand_in_has_highest_step() -> None:
+    quorum = response("a-")
+    assert without_stand_ins(quorum, "group0").replica_ids == ["group0"]
+    quorum.max_step = 6
+    assert without_stand_ins(quorum, "group0") is None
