@@ -47,7 +47,7 @@ class SimulatedTrainer(Trainer):
         self._config, self._recorder, self._num_groups = config, recorder, settings.num_groups
         self._group: Group = group
         self._model, self._saves, self._membership = group, group.saves, group.membership
-        self._pending_hash = None
+        self._network, self._pending_hash = group, None
         self._membership.join(0 if self._membership.needs_state else self._saves.load())
 
     def __getattr__(self, name: str) -> Any:
