@@ -446,16 +446,16 @@ class SemiSyncTrainer(Trainer):
             self._sync(is_leaving=True)
         must_save = self._is_saver and departure is not Departure.LEAVES
         if must_save:
-            self._save_latest_sync()
+            self._save_before_leaving(self._manager.current_step())
         self._shut_down(others_train_on=not must_save)
         return True
 
-    def _save_latest_sync(self) -> None:
-        """Start a final save of DiLoCo's global weights. LocalSGD keeps no such copy, and saves its local progress."""
-        has_global_copy = bool(self._synchronizer.fragments)
-        step = self._membership.synced_step if has_global_copy else self._manager.current_step()
+    def _save_before_leaving(self, step: int) -> None:
+        """In a saver, start saving DiLoCo's latest sync. LocalSGD keeps no copy of that, and saves local ``step``."""
+        if not self._is_saver:
+            return
         with self._synchronizer.use_global_weights():
-            self._saves.save(step, is_last=True)
+            super()._save_before_leaving(self._membership.synced_step if self._synchronizer.fragments else step)
 
     def _finish_run(self) -> None:
         """Print the fingerprint of the global weights and end the run, or leave if the last sync was abandoned."""
