@@ -224,11 +224,12 @@ class TestTrainer:
         instance.run()
 
         (samples,) = instance._validation._sets.values()
+        batch = torch.cat([torch.from_numpy(samples.batch(first, 1)) for first in (0, len(samples) // 2)])
         weights = list(instance._model.module.parameters())
         local_weights = [weight.detach().clone() for weight in weights]
         with instance._synchronizer.use_global_weights():
             global_weights = [weight.detach().clone() for weight in weights]
-            loss = instance._model.evaluate(torch.from_numpy(samples.batch(0, 2))).item() / 32
+            loss = instance._model.evaluate(batch).item() / 32
             fingerprint = weight_hash(weights)
 
         load(instance._model.named_state(0, 0), tmp_path / "run" / "checkpoint" / "step-4")
