@@ -16,6 +16,7 @@ from tests.support.workspace import Terminal, Workspace
 
 OPTIONS = "configs/debug-cpu.toml", "--device=cuda", "--replicas=2", "--ranks-per-node=2"
 FLAGS = (
+    "--experimental.custom_import=tests.cuda.host_state",
     "--training.steps=5000",
     "--checkpoint.enable",
     "--checkpoint.interval=20",

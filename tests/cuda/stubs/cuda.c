@@ -148,10 +148,14 @@ int cudaMemcpyAsync(void *target, void *source, size_t bytes, enum cudaMemcpyKin
 
 /* -- Streams and events -- */
 
-static atomic_size_t next_handle = 16; /* Small values denote the default streams. */
+/* Handles must look like aligned addresses, because torch encodes its own stream IDs in the low bits. */
+static size_t new_handle(void) {
+  static atomic_size_t count;
+  return 4096 * ++count;
+}
 
-int cudaStreamCreateWithPriority(size_t *stream) { return OUTPUT(stream, next_handle++); }
-int cudaEventCreateWithFlags(size_t *event) { return OUTPUT(event, next_handle++); }
+int cudaStreamCreateWithPriority(size_t *stream) { return OUTPUT(stream, new_handle()); }
+int cudaEventCreateWithFlags(size_t *event) { return OUTPUT(event, new_handle()); }
 int cudaEventElapsedTime(float *milliseconds) { return OUTPUT(milliseconds, 1); }
 int cudaStreamIsCapturing(void *stream, int *status) { return OUTPUT(status, cudaStreamCaptureStatusNone); }
 int cudaStreamGetCaptureInfo(void *stream, int *status) { return OUTPUT(status, cudaStreamCaptureStatusNone); }
@@ -167,7 +171,7 @@ int cudaDeviceGetStreamPriorityRange(int *lowest, int *highest) {
 void **__cudaRegisterFatBinary(void) { return placeholder; }
 int cudaOccupancyMaxActiveBlocksPerMultiprocessor(int *blocks) { return OUTPUT(blocks, 2); }
 int cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks) { return OUTPUT(blocks, 2); }
-int cublasCreate_v2(size_t *handle) { return OUTPUT(handle, next_handle++); }
+int cublasCreate_v2(size_t *handle) { return OUTPUT(handle, new_handle()); }
 
 int cudaFuncGetAttributes(struct cudaFuncAttributes *attributes) {
   attributes->ptxVersion = attributes->binaryVersion = 90;
