@@ -1,0 +1,52 @@
+"""Run torchtitan's own program on one CPU rank, with the samples that the built-in trainer reads from token files.
+
+torchtitan's loader neither shuffles nor cuts samples at the same positions, which would confound a comparison of the
+two trainers. Only the loader's dataset is replaced.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+import torch
+from torch.utils.data import IterableDataset
+
+from benchmarks import titan_on_cpu
+from launcher.data.samples import TokenDataset
+
+Sample = tuple[dict[str, torch.Tensor], torch.Tensor]
+
+
+class Samples(IterableDataset[Sample]):  # type: ignore[misc]
+    """A `TokenDataset` in torchtitan's sample format. Each iteration starts at the first sample."""
+
+    def __init__(self, tokens: TokenDataset) -> None:
+        self._tokens = tokens
+
+    def __iter__(self) -> Iterator[Sample]:
+        for number in itertools.count():
+            row = torch.from_numpy(self._tokens.batch(number, 1)[0])
+            yield {"input": row[:-1]}, row[1:]
+
+
+if __name__ == "__main__":
+    titan_on_cpu.hide_gpus()
+    titan_on_cpu.stub_memory_monitor()
+
+    from torchtitan.config import ConfigManager
+    from torchtitan.hf_datasets import text_datasets
+    from torchtitan.train import Trainer, main
+
+    config = ConfigManager().parse_args()
+
+    def open_dataset(dataset_path: str, seq_len: int, **_: object) -> Samples:
+        is_training = dataset_path == config.training.dataset_path
+        return Samples(TokenDataset(dataset_path, seq_len, config.debug.seed if is_training else None))
+
+    text_datasets.HuggingFaceTextDataset = open_dataset
+    main(Trainer)
