@@ -86,7 +86,8 @@ A checkpoint load is delayed by as much, and a save by
 {scale.SAVE_SECONDS:.0f} s. Hooks in torch count the samples. Each event hits a random phase of a step, and the last
 node of any group but the first. `SlurmdTimeout` is 30 s.
 
-The model builds in seconds, which favors HSDP, because all of its ranks wait for a restart. Host time is exaggerated
+The model builds in seconds instead of minutes. This favors HSDP and the kit's fixed batch, which lose the most while a
+node is missing. Host time is exaggerated
 for all systems, because eight ranks share two cores.
 
 The kit runs as in the README, with the timeouts of its 8B config. Each run starts with the hang, because the kit waits
@@ -99,5 +100,5 @@ loop resubmits a missing group or skips Slurm's requeue delay. Their timeouts ba
 A longer stall would restart them.
 torchft also gets
 the kit's heartbeat timeout, and a join timeout of {scaled_systems.JOIN_TIMEOUT_MS / 1000:g} s. With 2 s or 10 s,
-a killed rank made its groups heal in turns without end. Samples that it repeats after a restart count as new."""
+stock torchft livelocked: each heal left another group behind. Samples that it repeats after a restart count as new."""
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 120) for part in text.split("\n\n"))

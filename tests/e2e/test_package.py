@@ -90,7 +90,7 @@ def test_init_docs_copies_entire_manual_from_wheel(environment: Path, tmp_path: 
     subprocess.run([environment / "bin" / "launcher", "init", "docs"], cwd=tmp_path, timeout=60, check=True)
     tracked = subprocess.check_output(["git", "ls-files", "docs"], cwd=REPOSITORY, text=True).splitlines()
     copied = {str(path.relative_to(tmp_path)) for path in (tmp_path / "docs").rglob("*") if path.is_file()}
-    assert "docs/getting-started/quickstart.md" in copied
+    assert "docs/getting-started/tutorial.md" in copied
     assert copied == set(tracked)
 
 

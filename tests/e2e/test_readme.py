@@ -90,7 +90,7 @@ def test_readme_downloads_provide_tokenizer_and_data_of_default_config(clone: Wo
 def test_readme_workflow_recovers_from_node_loss_in_sandbox(
     clone: Workspace, stopped_sandbox: Sandbox, wandb_server: WandbServer, tmp_path: Path
 ) -> None:
-    (setup,) = documented_scripts("docs/getting-started/quickstart.md", "Try the commands in a Slurm sandbox")
+    (setup,) = documented_scripts("docs/getting-started/tutorial.md", "Try the commands in a Slurm sandbox")
     _, train, drill, finish = readme_steps()
     *start, follow = train.replace("WANDB_API_KEY=…", f"WANDB_API_KEY={API_KEY}").splitlines()
     log = tmp_path / "monitor.log"

@@ -147,10 +147,15 @@ def test_documented_table_of_timeouts_matches_the_code() -> None:
     text = (REPOSITORY / "docs/concepts/failure-recovery.md").read_text()
     defaults = dict(re.findall(r"(?m)^\| ([^|]+) \| ([^|]+) \|", text))
     expected = {
-        "Group without progress": [PROGRESS_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS, GROUP_START_TIMEOUT_SECONDS],
-        "Run without a commit": [stalls.STALL_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS],
+        "Group without progress": [PROGRESS_TIMEOUT_SECONDS],
+        "A group's first step": [HANG_TIMEOUT_SECONDS],
+        "Only holder of the latest weights": [HANG_TIMEOUT_SECONDS],
+        "Startup": [GROUP_START_TIMEOUT_SECONDS],
+        "Run without a commit": [stalls.STALL_TIMEOUT_SECONDS],
+        "Run without a training group or without torchft": [HANG_TIMEOUT_SECONDS],
         "Blocked or idle ranks": [HANG_TIMEOUT_SECONDS, Settings.model_fields["hang_after"].default],
-        "Unresponsive task": [replacements.SILENT_TASK_TIMEOUT_SECONDS, replacements.STUCK_TASK_TIMEOUT_SECONDS],
+        "Silent task with a sign of failure, such as a lost group": [replacements.SILENT_TASK_TIMEOUT_SECONDS],
+        "Other unresponsive task": [replacements.STUCK_TASK_TIMEOUT_SECONDS],
     }
     assert {name: [*map(float, re.findall(r"([\d.]+) s\b", defaults[name]))] for name in expected} == expected
 
