@@ -54,9 +54,9 @@ class StalledRun:
     def wait_for(self, condition: Callable[[], object], what: str) -> None:
         assert wait_until(condition, TIMEOUT_SECONDS), f"not reached: {what}\n{(self._folder / 'log').read_text()}"
 
-    def wait_for_steps(self, *replicas: int) -> None:
-        """Wait until these groups have committed several more steps."""
-        goal = self.state.step + 6
+    def wait_for_steps(self, *replicas: int, count: int = 6) -> None:
+        """Wait until these groups have committed ``count`` more steps."""
+        goal = self.state.step + count
 
         def is_reached() -> bool:
             groups = self.state.groups
@@ -82,7 +82,8 @@ class StalledRun:
         """Stall a rank, and check that the other group continues and that the late one rejoins without a restart."""
         before = len(self.events(replica, "dropped_out"))
         with self.stalled(place, (replica, rank)):
-            self.wait_for_steps(1 - replica)
+            self.wait_for(lambda: replica not in self.state.members, "a quorum without the late group")
+            self.wait_for_steps(1 - replica, count=1)  # A longer stall would make the guardian restart the group.
         self.wait_for_steps(0, 1)
 
         state = self.state

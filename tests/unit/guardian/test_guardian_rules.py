@@ -521,6 +521,16 @@ def test_group_that_keeps_dropping_out_is_reported_and_blocks_no_move_that_leave
     assert not state.groups[1].is_late
 
 
+def test_guardian_does_not_restart_a_late_group_that_has_just_resumed() -> None:
+    state = training_state()
+    add_event(state, 112.0, "dropped_out", 1, attempt=1, seconds=4.0)
+    add_quorum(state, 112.5, 0, step=20)
+    add_commits(state, 114.0, 20, 0)
+    assert guardian_actions(state, 121.0, *RUNNING_TASKS) == [("restart", 1)]
+    add_event(state, 120.0, "commit", 1, attempt=1, rank=0, step=20, committed=False)
+    assert guardian_actions(state, 121.0, *RUNNING_TASKS) == []
+
+
 def test_guardian_keeps_last_training_group_on_drained_node() -> None:
     """The other groups need this group to heal from."""
     state = training_state()
