@@ -55,7 +55,6 @@ def test_tutorial_works_as_written(start_cluster: StartCluster) -> None:
     mistake = follow(f"TFT_RUN={run.name} {submit}").split()[-1]
     eventually(lambda: not cluster.queue(), 180, "the array for the ended run fails")
     assert resume.strip() in cluster.run(f"cat outputs/torchft/.slurm/tft-{mistake}_0.err")
-    print(cluster.run(f"launcher status {mistake}", code=None))
 
     follow(resume, variables="")
     resumed = cluster.outputs.find("")
