@@ -45,6 +45,7 @@ IGNORED_BY = {
     "up_to": ("4", {TITAN, *USER_CODE}),
     "idle_flags": ("--qos=low", {TITAN, *USER_CODE}),
     "interfaces": ("ib0", {TORCHFT_COMMAND, PLAIN_COMMAND}),
+    "replacements": ("off", {PLAIN_COMMAND}),
     "lighthouse": ("http://login:29510", {PLAIN_COMMAND}),
     "lighthouse_host": ("login", {PLAIN_COMMAND}),
     "lighthouse_port": ("29600", {PLAIN_COMMAND}),
