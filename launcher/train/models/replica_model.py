@@ -71,8 +71,8 @@ class ReplicaModel(ABC):
         self._gradient_buffers: Sequence[torch.Tensor] = ()
         self._updates: list[PreparedUpdate] = []
         """See `prepare_update`."""
-        self._schedules: list[Callable[[int], float]] = []
-        """For each parameter group, the function that returns the learning rate multiplier of a step."""
+        self._schedules: list[Sequence[Callable[[int], float]]] = []
+        """For each optimizer and parameter group, the function that returns the learning rate multiplier of a step."""
         self._optimizer_states: list[AdamState | CustomState] = []
 
     def _init_parallel_ranks(self, data: Any, tensor: Any) -> None:
@@ -141,7 +141,7 @@ class ReplicaModel(ABC):
                     "heals and resumes compute the learning rate from the step",
                     Cause.ARGUMENTS,
                 )
-            self._schedules += functions[optimizer]
+            self._schedules.append(functions[optimizer])
 
     def _init_optimizer_state(self) -> None:
         """Create the tensors that a heal fills, without affecting later steps. All ranks must call this.
@@ -337,11 +337,13 @@ class ReplicaModel(ABC):
 
     def set_learning_rate(self, step: int | None) -> float:
         """Set the learning rates for ``step``, or to 0 if it is None. Return the first parameter group's rate."""
-        groups = [group for optimizer in self.optimizer.optimizers for group in optimizer.param_groups]
-        for group, schedule in zip(groups, self._schedules, strict=True):
-            factor = 0.0 if step is None else schedule(step)
-            group["lr"] = float(group["initial_lr"] * factor)
-        return float(groups[0]["lr"])
+        for optimizer, schedules in zip(self.optimizer.optimizers, self._schedules, strict=True):
+            for index, group in enumerate(optimizer.param_groups):
+                added_after_scheduler = index >= len(schedules)
+                schedule = schedules[0 if added_after_scheduler else index]
+                factor = 0.0 if step is None else schedule(step)
+                group["lr"] = float(group["initial_lr"] * factor)
+        return float(self.optimizer.optimizers[0].param_groups[0]["lr"])
 
     def local_squared_norm(self) -> torch.Tensor:
         """Return this rank's contribution to the squared gradient norm."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from dataclasses import asdict
@@ -59,7 +60,8 @@ def test_stalled_heal_times_out_and_fails_step_of_both_groups(make_groups: Any) 
     source.gloo.on_peer_lost.append(timed_out.set)
     on_message(source, lambda *_: timed_out.wait(30))
     assert [type(result) for result in heal_all(groups)] == [StepFailedError] * 2
-    assert "Timed out" in str(joiner.manager.errored())
+    # gloo's wording depends on which of the pending receives expires first.
+    assert re.search("Timed out|Application timeout", str(joiner.manager.errored()))
     last = joiner.events("healing")[-1]
     assert (last["tries"], last["ended"]) == (1, True)
     assert last["stalled"] > TIMEOUT.total_seconds() / 2
