@@ -55,15 +55,15 @@ def test_host_overhead_in_step_time_model_matches_step_cost_benchmark():
 
 
 @pytest.mark.torch
-def test_pauses_in_lost_time_model_match_goodput_benchmark():
+def test_pauses_in_lost_time_model_match_pause_benchmark():
     from benchmarks.support.goodput_report import FAILURE_SHARES
     from benchmarks.support.scaled_systems import ELASTIC, TWO_NODE_GROUPS
 
-    runs = json.loads((REPOSITORY / "benchmarks" / "results" / "goodput.json").read_text())["runs"]
+    runs = json.loads((REPOSITORY / "benchmarks" / "results" / "pause.json").read_text())["runs"]
 
     def pauses(system, failure):
         return [
-            run["lost_seconds"][failure] - run.get("missing_group_seconds", {}).get(failure, 0)
+            run["lost_seconds"][failure] - run["missing_group_seconds"][failure]
             for run in runs
             if run["system"] == system.name and failure in run["lost_seconds"]
         ]
