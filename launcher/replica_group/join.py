@@ -224,7 +224,7 @@ def _job_requests(env: Mapping[str, str], slurm: Slurm) -> dict[str, str]:
     requests = {name: env[variable] for name, variable in SLURM_REQUESTS.items() if env.get(variable)}
     with absorb("query the time limit, which a resume would inherit", KitError):
         limit = slurm.job_fields(f"{env['SLURM_ARRAY_JOB_ID']}_{env['SLURM_ARRAY_TASK_ID']}").get("TimeLimit", "")
-        if limit[:1].isdigit():  # The other values mean that the job has no limit of its own.
+        if limit[:1].isdigit():  # The other values mean that no limit is set for the job.
             requests["time_limit"] = limit
     return requests
 

@@ -84,7 +84,7 @@ class ManagerInternals:
 
     @property
     def pending_quorum(self) -> Future[None]:
-        """Completes when the latest quorum request and the rendezvous have ended."""
+        """Completes when the latest quorum request and the rendezvous finish."""
         future: Future[None] = self._of._quorum_future
         return future
 
