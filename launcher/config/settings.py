@@ -1,7 +1,7 @@
-"""The single definition of every setting: its type, default, environment variable and help text.
+"""The single declaration of every setting.
 
-The options of `launcher submit`, the settings reference and the validation of YAML files are all derived from
-`Settings`.
+The options of `launcher submit`, the settings reference, the validation of YAML files, what a resume inherits and what
+the ranks receive are all derived from `Settings`. `launcher/config/declaration.py` explains the arguments of `setting`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 import re
 import shlex
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast, get_args, get_origin
 
@@ -18,9 +18,9 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from pydantic.fields import FieldInfo
 
 from launcher.common import project_paths
-from launcher.common.protocol.rank_settings import RANK_SETTINGS, rank_variables
 from launcher.common.system import format_command
 from launcher.config import cli_defaults, storage_urls
+from launcher.config.declaration import DERIVED_VARIABLE, Declaration, Inherited, Stored, setting
 from launcher.run.run_kind import ALL_KINDS, COMMAND_KINDS, TORCHFT_KINDS, TRAINER_KINDS, RunKind
 
 #: sbatch flags that the launcher sets itself or does not support, in addition to all that start with ``--gpus``.
@@ -86,11 +86,10 @@ def _normalize_sbatch_flags(args: list[str]) -> list[str]:
 def _split_modules(value: Any) -> Any:
     """Split module names that are separated by spaces, commas or semicolons."""
     entries = _split_words(value)
-    return (
-        [name for entry in entries for name in re.split(r"[\s,;]+", entry) if name]
-        if isinstance(entries, list)
-        else entries
-    )
+    if not isinstance(entries, list):
+        return entries
+    names = [name for entry in entries for name in re.split(r"[\s,;]+", entry)]
+    return [name for name in names if name]
 
 
 def _normalize_storage_url(text: str) -> str:
@@ -149,30 +148,6 @@ SbatchFlags = Annotated[Words, BeforeValidator(split_flag_entries), AfterValidat
 # -- Setting definitions -----------------------------------------------------------------
 
 
-def setting(
-    default: Any,
-    meaning: str = "",
-    variable: str = "TFT_",
-    sbatch: str = "",
-    *,
-    kinds: Iterable[RunKind] = ALL_KINDS,
-    **more: Any,
-) -> Any:
-    """Return the pydantic field for a setting, with its help text, variable, sbatch flag and kinds of runs.
-
-    Args:
-        default: The default value.
-        meaning: The help text. A setting without it has no option and is not listed in the manual.
-        variable: The environment variable that sets the value and, for the launcher's own variables, passes it to the
-            tasks. ``TFT_`` is completed with the setting's name, and "" means no variable.
-        sbatch: The sbatch flag that receives the value.
-        kinds: The kinds of runs that the setting affects. For any other kind, `submit` prints a warning.
-        more: Further arguments for pydantic's ``Field``.
-    """
-    extra: Any = {"variable": variable, "sbatch": sbatch, "kinds": frozenset(kinds)}
-    return Field(default, description=meaning, json_schema_extra=extra, **more)
-
-
 class Settings(BaseModel):
     """The validated, immutable settings of a run."""
 
@@ -180,11 +155,14 @@ class Settings(BaseModel):
     _sources: dict[str, str] = {}
     _unused_python_source: str = ""
 
-    # Training.
+    # Training. A resume inherits `config` and `flags` field by field (`launcher/jobs/resume.py`).
     config: Annotated[ExpandedPath, AfterValidator(_find_file)] = setting(
-        Path("configs/llama3.1-8b.toml"), "torchtitan config file", validate_default=True, kinds=TRAINER_KINDS
+        Path("configs/llama3.1-8b.toml"),
+        "torchtitan config file",
+        validate_default=True,
+        kinds=TRAINER_KINDS,
     )
-    flags: Words = setting([], "flags for torchtitan, which override the config file", "TFT_EXTRA_ARGS")
+    flags: Words = setting([], "flags for torchtitan, which override the config file", variable="TFT_EXTRA_ARGS")
     script: Annotated[str, BeforeValidator(expand_home), AfterValidator(_find_file)] = setting(
         "",
         "train with your own Python script, which must use torchft (docs/guides/torchft-scripts.md)",
@@ -204,7 +182,7 @@ class Settings(BaseModel):
     hooks: Literal["on", "observe", "off"] = setting(
         cli_defaults.HOOKS,
         "install the kit's hooks in your Python processes; `observe` never modifies your files",
-        "TFT_USE_HOOKS",
+        variable="TFT_USE_HOOKS",
         kinds=COMMAND_KINDS,
     )
     hang_after: NonNegativeInt = setting(
@@ -213,13 +191,19 @@ class Settings(BaseModel):
         kinds=[RunKind.PLAIN_COMMAND],
     )
     method: Literal["", "hsdp", "ddp", "local-sgd", "diloco"] = setting(
-        "", "how the replica groups synchronize; default: hsdp (docs/guides/models.md)", kinds=TORCHFT_KINDS
+        "",
+        "how the replica groups synchronize; default: hsdp (docs/guides/models.md)",
+        kinds=TORCHFT_KINDS,
+        stored=Stored.CONVERTED,
+        inherited=Inherited.ALWAYS,
     )
     trainer: Literal["kit", "torchtitan"] = setting(
         "kit",
         "`kit` is the built-in trainer; `torchtitan` runs torchtitan's training step inside the built-in loop. With "
         "plain sbatch, `upstream` runs torchtitan's own program as a control",
         kinds=TRAINER_KINDS,
+        stored=Stored.OWN_FIELD,
+        inherited=Inherited.ALWAYS,
     )
     sums: Literal["exact", "float", "bfloat16", "float8"] = setting(
         "exact",
@@ -227,6 +211,10 @@ class Settings(BaseModel):
         "reproducible result (not exact arithmetic), and `float` is an alias for it. `bfloat16` sends half the bytes "
         "and `float8` about a quarter (docs/guides/network.md)",
         kinds=[RunKind.BUILTIN_TRAINER],
+        stored=Stored.RECORDED,
+        inherited=Inherited.ALWAYS,
+        to_ranks=True,
+        rank_default="",
     )
     overlap: Literal["auto", "off", "on"] = setting(
         "auto",
@@ -250,36 +238,69 @@ class Settings(BaseModel):
         "check for silent data corruption (SDC) every N steps; 0 disables the check. On GPUs, the check runs only with "
         "`-- --debug.deterministic`",
         kinds=TRAINER_KINDS,
+        stored=Stored.OWN_FIELD,
+        to_ranks=True,
+        rank_default=0,
     )
     max_skipped_steps: NonNegativeInt = setting(
         0,
         "skip up to N consecutive steps whose gradient is not finite, instead of stopping the run",
         kinds=TRAINER_KINDS,
+        stored=Stored.RECORDED,
+        inherited=Inherited.ALWAYS,
+        to_ranks=True,
     )
 
     # Checkpoints and alerts.
     keep_every: NonNegativeInt = setting(
-        0, "keep a permanent checkpoint every N steps, such as 5000; 0 keeps none permanently", kinds=TRAINER_KINDS
+        0,
+        "keep a permanent checkpoint every N steps, such as 5000; 0 keeps none permanently",
+        kinds=TRAINER_KINDS,
+        stored=Stored.OWN_FIELD,
+        inherited=Inherited.FROM_OWN_RUN,
+        to_ranks=True,
     )
     storage: Annotated[str, AfterValidator(_normalize_storage_url)] = setting(
         "",
         "upload checkpoints to this object storage URL, such as s3://bucket/llama; `off` disables uploads",
         kinds=TRAINER_KINDS,
+        stored=Stored.CONVERTED,
+        inherited=Inherited.ALWAYS,
     )
     after_checkpoint: str = setting(
-        "", "shell command to run after each checkpoint (docs/guides/checkpoints.md)", kinds=TRAINER_KINDS
+        "",
+        "shell command to run after each checkpoint (docs/guides/checkpoints.md)",
+        kinds=TRAINER_KINDS,
+        stored=Stored.OWN_FIELD,
+        inherited=Inherited.FROM_OWN_RUN,
     )
-    on_alert: str = setting("", "shell command to run for each alert (docs/guides/monitoring.md)")
+    on_alert: str = setting(
+        "",
+        "shell command to run for each alert (docs/guides/monitoring.md)",
+        stored=Stored.OWN_FIELD,
+        inherited=Inherited.FROM_OWN_RUN,
+    )
 
     # Size and hardware.
-    replicas: NodeCount = setting(0, "number of replica groups; optional for your own command", variable="")
+    replicas: NodeCount = setting(
+        0,
+        "number of replica groups; optional for your own command",
+        variable="",
+        stored=Stored.CONVERTED,
+        inherited=Inherited.ALWAYS,
+    )
     start_wait: NonNegativeInt = setting(
-        300, "seconds to wait for all replica groups before the first step", kinds=TRAINER_KINDS
+        300,
+        "seconds to wait for all replica groups before the first step",
+        kinds=TRAINER_KINDS,
+        to_ranks=True,
+        rank_default=0.0,
     )
     min_replicas: PositiveInt = setting(
         1,
         "minimum number of replica groups needed to start training once `--start-wait` has expired",
         kinds=TRAINER_KINDS,
+        to_ranks=True,
     )
     up_to: NodeCount = setting(
         0,
@@ -287,22 +308,77 @@ class Settings(BaseModel):
         variable="",
         kinds=[RunKind.BUILTIN_TRAINER],
     )
-    nodes_per_replica: Annotated[NodeCount, Field(ge=1)] = setting(1, "number of nodes per replica group")
-    spare_nodes: NodeCount = setting(
-        0, "number of extra nodes to allocate as replacements for failed nodes", kinds=[RunKind.PLAIN_COMMAND]
+    nodes_per_replica: Annotated[NodeCount, Field(ge=1)] = setting(
+        1,
+        "number of nodes per replica group",
+        stored=Stored.CONVERTED,
+        inherited=Inherited.ALWAYS,
     )
-    gpus_per_node: RankCount = setting(8, "number of GPUs per node", "SLURM_GPUS_ON_NODE")
-    gpu_type: str = setting("", "GPU type to request, such as h100, if your cluster requires one", variable="")
-    device: Literal["cuda", "cpu"] = setting("cuda", "device to train on")
-    ranks_per_node: RankCount | None = setting(None, "number of training processes per node; default: one per GPU")
+    spare_nodes: NodeCount = setting(
+        0,
+        "number of extra nodes to allocate as replacements for failed nodes",
+        kinds=[RunKind.PLAIN_COMMAND],
+    )
+    gpus_per_node: RankCount = setting(
+        8,
+        "number of GPUs per node",
+        variable="SLURM_GPUS_ON_NODE",
+        stored=Stored.HARDWARE,
+        inherited=Inherited.ALWAYS,
+    )
+    gpu_type: str = setting(
+        "",
+        "GPU type to request, such as h100, if your cluster requires one",
+        variable="",
+        stored=Stored.HARDWARE,
+        inherited=Inherited.ALWAYS,
+    )
+    device: Literal["cuda", "cpu"] = setting(
+        "cuda",
+        "device to train on",
+        stored=Stored.HARDWARE,
+        inherited=Inherited.ALWAYS,
+    )
+    ranks_per_node: RankCount | None = setting(
+        None,
+        "number of training processes per node; default: one per GPU",
+        stored=Stored.CONVERTED,
+        inherited=Inherited.ALWAYS,
+    )
 
     # Slurm options.
-    name: str = setting("", "Slurm job name", "", "--job-name")
-    partition: str = setting("", "Slurm partition", "SBATCH_PARTITION", "--partition")
-    account: str = setting("", "Slurm account to charge", "SBATCH_ACCOUNT", "--account")
-    qos: str = setting("", "Slurm quality of service (QOS)", "SBATCH_QOS", "--qos")
+    name: str = setting("", "Slurm job name", variable="", sbatch="--job-name")
+    partition: str = setting(
+        "",
+        "Slurm partition",
+        variable="SBATCH_PARTITION",
+        sbatch="--partition",
+        stored=Stored.HARDWARE | Stored.SLURM_REQUESTS,
+        inherited=Inherited.ALWAYS,
+    )
+    account: str = setting(
+        "",
+        "Slurm account to charge",
+        variable="SBATCH_ACCOUNT",
+        sbatch="--account",
+        stored=Stored.SLURM_REQUESTS,
+        inherited=Inherited.FROM_OWN_RUN,
+    )
+    qos: str = setting(
+        "",
+        "Slurm quality of service (QOS)",
+        variable="SBATCH_QOS",
+        sbatch="--qos",
+        stored=Stored.SLURM_REQUESTS,
+        inherited=Inherited.FROM_OWN_RUN,
+    )
     time_limit: str = setting(
-        "", "Slurm time limit, such as 1-00:00:00; it starts over after each requeue", "SBATCH_TIMELIMIT", "--time"
+        "",
+        "Slurm time limit, such as 1-00:00:00; it starts over after each requeue",
+        variable="SBATCH_TIMELIMIT",
+        sbatch="--time",
+        stored=Stored.SLURM_REQUESTS,
+        inherited=Inherited.FROM_OWN_RUN,
     )
     replacements: Literal["on", "off"] = setting(
         "on",
@@ -324,13 +400,15 @@ class Settings(BaseModel):
         Path(".env"),
         "Python environment for the tasks, on a shared file system; if the default does not exist, the kit's "
         "own environment is used",
-        "TFT_ENV",
+        variable="TFT_ENV",
     )
     modules: Annotated[list[str], BeforeValidator(_split_modules)] = setting(
-        [], "environment modules to load in each task"
+        [],
+        "environment modules to load in each task",
     )
     container: Annotated[str, BeforeValidator(expand_home)] = setting(
-        "", "container image for the tasks: an Apptainer file, or any image that pyxis accepts"
+        "",
+        "container image for the tasks: an Apptainer file, or any image that pyxis accepts",
     )
     interface: str = setting("", "network interface for NCCL and gloo, in NCCL_SOCKET_IFNAME syntax, such as eth0")
     interfaces: Annotated[str, BeforeValidator(_normalize_interfaces)] = setting(
@@ -340,21 +418,27 @@ class Settings(BaseModel):
     )
     outputs: ExpandedPath = setting(Path("outputs"), "output directory for runs, on a shared file system")
     variables: Annotated[dict[str, str], BeforeValidator(_normalize_variables)] = setting(
-        {}, "additional environment variables for the tasks", variable=""
+        {},
+        "additional environment variables for the tasks",
+        variable="",
     )
 
     # Lighthouse.
     lighthouse: str = setting(
         "",
         "URL of the lighthouse to use; default: an unclaimed lighthouse, or a new one",
-        "TORCHFT_LIGHTHOUSE",
+        variable="TORCHFT_LIGHTHOUSE",
         kinds=TORCHFT_KINDS,
     )
     lighthouse_host: str = setting(
-        "", "address at which the nodes reach a lighthouse on this machine; default: the host name", kinds=TORCHFT_KINDS
+        "",
+        "address at which the nodes reach a lighthouse on this machine; default: the host name",
+        kinds=TORCHFT_KINDS,
     )
     lighthouse_port: Port = setting(
-        cli_defaults.LIGHTHOUSE_PORT, "first port to try for a new lighthouse", kinds=TORCHFT_KINDS
+        cli_defaults.LIGHTHOUSE_PORT,
+        "first port to try for a new lighthouse",
+        kinds=TORCHFT_KINDS,
     )
 
     # Rarely needed or internal settings, which have environment variables but no options.
@@ -367,14 +451,14 @@ class Settings(BaseModel):
     run: str = setting("")
     """The existing run that the tasks of an array join."""
     node_address: str = setting(socket.gethostname())
-    restarts: int = setting(3)
+    restarts: int = setting(3, to_ranks=True, rank_default=0)
     """Limit on a replica group's in-place restarts on one node, within 10 minutes or without progress."""
     requeues: int = setting(10)
     """Limit on a replica group's requeues without progress."""
     notice: float = setting(600.0, variable="TFT_TIME_LIMIT_NOTICE", ge=0, allow_inf_nan=False)
     """Seconds before the time limit at which Slurm signals a task. The default matches the job script's header."""
-    min_step_seconds: float = setting(0.0, kinds=TRAINER_KINDS | {RunKind.SCRIPT}, le=86_400)
-    quorum_each_step: bool = setting(False, kinds=TRAINER_KINDS)
+    min_step_seconds: float = setting(0.0, kinds=TRAINER_KINDS | {RunKind.SCRIPT}, le=86_400, to_ranks=True)
+    quorum_each_step: bool = setting(False, kinds=TRAINER_KINDS, to_ranks=True)
     """Request a quorum at every step, as torchft does, instead of only when the quorum needs to change."""
 
     @property
@@ -433,7 +517,7 @@ class Settings(BaseModel):
 
     def rank_env(self) -> dict[str, str]:
         """Return the ``TFT_`` variables for the settings that the ranks read, including those at their default."""
-        return rank_variables(**{name: getattr(self, name) for name in RANK_SETTINGS})
+        return {VARIABLES[name]: str(getattr(self, name)) for name in RANK_SETTINGS}
 
     def record_sources(self, sources: Mapping[str, str]) -> None:
         """Record which layers set or reset each setting."""
@@ -466,30 +550,45 @@ class Settings(BaseModel):
         ]
 
 
-def _field_metadata(key: str) -> dict[str, Any]:
-    """Map each setting's name to its ``variable``, ``sbatch`` or ``kinds`` metadata, omitting empty values."""
-    fields = Settings.model_fields.items()
-    metadata = {name: cast("dict[str, Any]", field.json_schema_extra)[key] for name, field in fields}
-    return {name: value for name, value in metadata.items() if value}
+# -- Tables that follow from the declarations --------------------------------------------
 
 
-VARIABLES = {
-    name: f"TFT_{name.upper()}" if text == "TFT_" else text for name, text in _field_metadata("variable").items()
+DECLARATIONS = {
+    name: cast("dict[str, Declaration]", field.json_schema_extra)["declaration"]
+    for name, field in Settings.model_fields.items()
 }
-SBATCH_FLAGS = _field_metadata("sbatch")
+
+
+def _variable_of(name: str) -> str:
+    variable = DECLARATIONS[name].variable
+    return f"TFT_{name.upper()}" if variable == DERIVED_VARIABLE else variable
+
+
+VARIABLES = {name: _variable_of(name) for name, declared in DECLARATIONS.items() if declared.variable}
+SBATCH_FLAGS = {name: declared.sbatch for name, declared in DECLARATIONS.items() if declared.sbatch}
 #: The kinds of runs that each setting affects.
-APPLICABLE_KINDS: dict[str, frozenset[RunKind]] = _field_metadata("kinds")
+APPLICABLE_KINDS = {name: declared.kinds for name, declared in DECLARATIONS.items()}
+#: The settings that are passed to the ranks, even if they have their default value.
+RANK_SETTINGS = tuple(name for name, declared in DECLARATIONS.items() if declared.to_ranks)
 
 
 def _option_help(name: str, field: FieldInfo) -> tuple[str, str]:
     """Return the metavar and the help text of a setting's option."""
-    description = field.description or ""
-    default = "" if name == "replicas" else to_env_value(field.default)  # For `replicas`, 0 means unset.
-    is_choice, is_number = get_origin(field.annotation) is Literal, "int" in str(field.annotation)
-    value = "|".join(filter(None, get_args(field.annotation))) if is_choice else "int" if is_number else "str"
+    if get_origin(field.annotation) is Literal:
+        value = "|".join(filter(None, get_args(field.annotation)))
+    elif "int" in str(field.annotation):
+        value = "int"
+    else:
+        value = "str"
     if Literal["auto"] in get_args(field.annotation):
         value += "|auto"
-    return f"<{value}>", f"{description[0].upper()}{description[1:]}." + (f"  [default: {default}]" if default else "")
+
+    description = field.description or ""
+    text = f"{description[0].upper()}{description[1:]}."
+    default = to_env_value(field.default)
+    if default and name != "replicas":  # For `replicas`, 0 means unset.
+        text += f"  [default: {default}]"
+    return f"<{value}>", text
 
 
 def to_env_value(value: Any) -> str:

@@ -1,7 +1,7 @@
 """The environment variables that the launcher passes to the ranks, as one typed object.
 
-`rank_variables` is the only writer of these variables, and `RankSettings.from_env` is the only reader. The hooks import
-this module, so it must run on Python 3.10 with only the standard library.
+Only `rank_variables` and `Settings.rank_env` write these variables, and only `RankSettings.from_env` reads them. The
+hooks import this module, so it must run on Python 3.10 with only the standard library.
 """
 
 from __future__ import annotations
@@ -12,33 +12,24 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, ParamSpec, TypeVar
 
+from launcher.common.protocol.passed_settings import PassedSettings
+
 _Value = TypeVar("_Value", str, int, float, bool)
 _Fields = ParamSpec("_Fields")
 
 
-def _variable(name: str, default: _Value, *, is_rank_setting: bool = False) -> _Value:
+def _variable(name: str, default: _Value) -> _Value:
     """Return a field that is stored in the variable ``name``, and is parsed as the type of ``default``."""
-    return field(default=default, metadata={"variable": name, "is_rank_setting": is_rank_setting})
+    return field(default=default, metadata={"variable": name})
 
 
 @dataclass(frozen=True, kw_only=True)
-class RankSettings:
+class RankSettings(PassedSettings):
     """The settings and the identity of a rank.
 
     A default applies only if the variable is empty or unset, as in an export or a model check. The defaults for users
     are in `launcher/config/settings.py`.
     """
-
-    # Settings that `Settings.rank_env` always passes, under the same field names.
-    sums: str = _variable("TFT_SUMS", "", is_rank_setting=True)
-    compare_every: int = _variable("TFT_COMPARE_EVERY", 0, is_rank_setting=True)
-    max_skipped_steps: int = _variable("TFT_MAX_SKIPPED_STEPS", 0, is_rank_setting=True)
-    keep_every: int = _variable("TFT_KEEP_EVERY", 0, is_rank_setting=True)
-    start_wait: float = _variable("TFT_START_WAIT", 0.0, is_rank_setting=True)
-    min_replicas: int = _variable("TFT_MIN_REPLICAS", 1, is_rank_setting=True)
-    restarts: int = _variable("TFT_RESTARTS", 0, is_rank_setting=True)
-    min_step_seconds: float = _variable("TFT_MIN_STEP_SECONDS", 0.0, is_rank_setting=True)
-    quorum_each_step: bool = _variable("TFT_QUORUM_EACH_STEP", False, is_rank_setting=True)
 
     # Settings that the launcher passes separately, or that the ranks inherit from the Slurm task.
     device: str = _variable("TFT_DEVICE", "cuda")
@@ -105,8 +96,6 @@ class RankSettings:
 
 #: The environment variable of each field.
 RANK_VARIABLES: dict[str, str] = {entry.name: entry.metadata["variable"] for entry in fields(RankSettings)}
-#: Names of the settings that are passed to the ranks even if they have their default value.
-RANK_SETTINGS = tuple(entry.name for entry in fields(RankSettings) if entry.metadata["is_rank_setting"])
 
 
 def _create_writer(signature: Callable[_Fields, RankSettings]) -> Callable[_Fields, dict[str, str]]:
