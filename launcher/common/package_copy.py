@@ -22,7 +22,8 @@ from importlib.util import cache_from_source
 from pathlib import Path
 
 PACKAGE_DIR = Path(os.path.abspath(__file__)).parents[1]
-START_FILE, CHECKSUMS_FILE = "start.py", "SHA256SUMS"
+START_FILE = "start.py"
+CHECKSUMS_FILE = "SHA256SUMS"
 #: Prefix of the name of a directory that contains copies.
 COPIES_PREFIX = ".code-"
 #: The copy from which this process runs, or None if it runs from a clone or an installed wheel.

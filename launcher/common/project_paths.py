@@ -27,8 +27,10 @@ def _original_package_dir() -> Path:
 
 
 PACKAGED_DIR = _original_package_dir() / "packaged"
-#: Job scripts for replica groups that run torchtitan, and for those that run a user's script.
-TORCHTITAN_JOB, SCRIPT_JOB = "llama3.1-8b-pretraining-torchft.sh", "slurm/replica-group.sbatch"
+#: Job script for replica groups that run torchtitan.
+TORCHTITAN_JOB = "llama3.1-8b-pretraining-torchft.sh"
+#: Job script for replica groups that run a user's script.
+SCRIPT_JOB = "slurm/replica-group.sbatch"
 #: Directory in which Slurm opens task logs, relative to the repository root.
 SLURM_LOGS = Path("outputs/torchft/.slurm")
 #: What `launcher init` writes by default.

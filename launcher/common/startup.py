@@ -48,9 +48,9 @@ def demote_pythonpath(*, also_for_torch: bool = False) -> None:
     if not (variable := os.environ.get("PYTHONPATH")):
         return
     entries = {os.path.abspath(folder) for folder in variable.split(os.pathsep)}
-    demoted = [
-        folder for folder in sys.path if folder in entries and (also_for_torch or not has_training_packages(folder))
-    ]
+    demoted = [folder for folder in sys.path if folder in entries]
+    if not also_for_torch:
+        demoted = [folder for folder in demoted if not has_training_packages(folder)]
     sys.path[:] = [folder for folder in sys.path if folder not in demoted] + demoted
 
 

@@ -34,7 +34,8 @@ YAML_SUFFIXES = (".yaml", ".yml")
 #: Valid ``TFT_`` variables that are not run settings.
 OTHER_VARIABLES = ("TFT_PROFILE", "TFT_LIGHTHOUSE_NAME", "TFT_KIT", "TFT_SHELL")
 #: Layer names for the environment and the command line. Other layers are mostly named after their file.
-ENVIRONMENT_LAYER, COMMAND_LINE_LAYER = "$", "command line"
+ENVIRONMENT_LAYER = "$"
+COMMAND_LINE_LAYER = "command line"
 
 
 def without_job_variables(env: Mapping[str, str]) -> dict[str, str]:
@@ -60,9 +61,7 @@ def resolve_settings(
 ) -> Settings:
     """Return the settings from the options, environment variables, run file and profile, in that order of precedence.
 
-    If neither `environment` nor `container` is set, this process's Python environment replaces the default ``.env`` in
-    two cases: if ``.env`` is missing, or if this process's environment comes from `make recipes`. Raises UsageError for
-    invalid settings.
+    Raises UsageError for invalid settings.
 
     Args:
         options: The command-line values. ``config`` may name a run file: a YAML file with settings and, optionally, a
@@ -78,35 +77,46 @@ def resolve_settings(
         options.pop("config", None)  # No config was specified.
     run_file = ""
     run_values: dict[str, Any] = {}
-    if str(options.get("config") or "").lower().endswith(YAML_SUFFIXES):
+    if str(options.get("config", "")).lower().endswith(YAML_SUFFIXES):
         run_file = expand_home(str(options.pop("config")))
         run_values = expand_layer(run_file, read_yaml(Path(run_file)), env)
         text_files.reject_empty_config(run_file, run_values, options.get("flags") or ())
     run_profile = str(run_values.pop("profile", None) or "")
 
     layers = [base_layer]
-    profile_source = "--profile" if profile else "$TFT_PROFILE" if env.get("TFT_PROFILE") else run_file
-    if profile := profile or env.get("TFT_PROFILE") or run_profile:
+    if profile:
+        profile_source = "--profile"
+    elif env.get("TFT_PROFILE"):
+        profile, profile_source = env["TFT_PROFILE"], "$TFT_PROFILE"
+    else:
+        profile, profile_source = run_profile, run_file
+    if profile:
         path = profile_path(profile, profile_source)
         layers.append((str(path), expand_layer(str(path), read_yaml(path), env)))
     layers.append((run_file, run_values))
-    layers += [
-        (layer, expand_layer(layer, values, env))
-        for layer, values in ((ENVIRONMENT_LAYER, settings_in_env(env)), (COMMAND_LINE_LAYER, options))
-    ]
+    layers.append((ENVIRONMENT_LAYER, expand_layer(ENVIRONMENT_LAYER, settings_in_env(env), env)))
+    layers.append((COMMAND_LINE_LAYER, expand_layer(COMMAND_LINE_LAYER, options, env)))
     settings = merge_layers(*layers)
-    if settings.python and not settings.script and not keep_unused_python:
+
+    is_python_unused = settings.python and not settings.script
+    if is_python_unused and not keep_unused_python:
         replicas = {} if settings.replicas else {"replicas": "1"}  # `python` made this setting optional.
         without_python = {**options, **replicas, "config": run_file or options.get("config"), "python": ""}
         trainer_settings = resolve_settings(without_python, env, profile, base_layer)
         trainer_settings.record_unused_python(settings.source_of("python"))
         return trainer_settings
 
-    is_explicit = "environment" in settings.model_fields_set
+    if _prefers_current_environment(settings):
+        return merge_layers(("this command", {"environment": sys.prefix}), *layers)
+    return settings
+
+
+def _prefers_current_environment(settings: Settings) -> bool:
+    """Return True if the tasks should use this process's Python environment instead of the default ``.env``."""
+    if "environment" in settings.model_fields_set or settings.container:
+        return False
     has_recipes = Path(sys.prefix, "recipes").is_dir()  # The environment from `make recipes`, a superset of .env.
-    if is_explicit or settings.container or (settings.has_environment and not has_recipes):
-        return settings
-    return merge_layers(("this command", {"environment": sys.prefix}), *layers)
+    return not settings.has_environment or has_recipes
 
 
 def read_task_settings(env: Mapping[str, str]) -> Settings:
@@ -198,10 +208,11 @@ def settings_in_env(env: Mapping[str, str]) -> dict[str, str]:
     Empty variables count as unset, because scripts often export them.
     """
     known = {*VARIABLES.values(), *OTHER_VARIABLES}
-    if unknown := [name for name in env if name.startswith("TFT_") and name not in known]:
-        matches = difflib.get_close_matches(unknown[0], known, n=1)
-        hint = f"; did you mean {matches[0]}?" if matches else "; unset it"
-        raise UsageError(f"{unknown[0]} is not one of the kit's variables{hint}")
+    for name in env:
+        if name.startswith("TFT_") and name not in known:
+            matches = difflib.get_close_matches(name, known, n=1)
+            hint = f"; did you mean {matches[0]}?" if matches else "; unset it"
+            raise UsageError(f"{name} is not one of the kit's variables{hint}")
     return {name: env[variable] for name, variable in VARIABLES.items() if env.get(variable)}
 
 
@@ -238,8 +249,9 @@ class StringOnlyLoader(yaml.BaseLoader):  # type: ignore[misc]
     def construct_mapping(self, node: Any, deep: bool = False) -> Any:
         """Return a mapping as a dict, or raise ConstructorError if it has a duplicate key."""
         names = [key.value for key, _ in node.value]
-        if duplicates := [name for name in names if names.count(name) > 1]:
-            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {duplicates[0]}", node.start_mark)
+        for name in names:
+            if names.count(name) > 1:
+                raise yaml.constructor.ConstructorError(None, None, f"duplicate key {name}", node.start_mark)
         return super().construct_mapping(node, deep)
 
 
@@ -295,11 +307,13 @@ def merge_layers(*layers: tuple[str, Mapping[str, Any]]) -> Settings:
 
 def _validate_layer(layer: str, options: Mapping[str, Any]) -> Settings:
     """Return one layer's non-empty values as `Settings`, or raise UsageError with one line per invalid value."""
-    names = Settings.model_fields.keys()
+    values = {}
+    for name, text in options.items():
+        is_empty = text is None or text in EMPTY_VALUES
+        if not is_empty or name not in Settings.model_fields:  # An unknown name is an error even without a value.
+            values[name] = text
     try:
-        return Settings(
-            **{name: text for name, text in options.items() if text not in (None, *EMPTY_VALUES) or name not in names}
-        )
+        return Settings(**values)
     except ValidationError as error:
         raise UsageError("\n".join(_format_validation_error(layer, detail) for detail in error.errors())) from None
 

@@ -31,7 +31,9 @@ def validate_storage_url(address: str) -> str:
     user, at, _ = parts.netloc.rpartition("@")
     is_account = parts.scheme in ("abfs", "abfss", "wasb", "wasbs")  # Azure URLs contain CONTAINER@ACCOUNT.
     has_password = ":" in user or (":" in parts.netloc and "@" in parts.path)  # AWS secret keys can contain "/".
-    if (at and not is_account) or has_password or parts.query or parts.fragment:
+    has_user = bool(at) and not is_account
+    may_have_token = bool(parts.query or parts.fragment)
+    if has_user or has_password or may_have_token:
         raise ValueError(
             "the URL must not contain a key or password, because it is displayed and logged; use s3://BUCKET/FOLDER. "
             "Credentials are read from the environment and from the configuration files of your cloud's tools"

@@ -26,7 +26,8 @@ from launcher.extras.estimates.step_time import (
 GPUS_PER_NODE = 8
 MINUTES_PER_DAY = 24 * 60
 #: From this many nodes on, a replica group has `LARGE_GROUP_NODES` nodes if they divide evenly, as the manual advises.
-LARGE_RUN_NODES, LARGE_GROUP_NODES = 64, 8
+LARGE_RUN_NODES = 64
+LARGE_GROUP_NODES = 8
 #: The numbers of spare nodes from which a tuned run picks the best.
 SPARE_COUNTS = range(7)
 #: The node counts at which the two ways of training are compared to find the break-even size.

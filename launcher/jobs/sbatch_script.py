@@ -65,14 +65,19 @@ FIRST_NODE_ONLY_WARNING = (
 def prepare_command(argv: Sequence[str]) -> list[str]:
     """Return a user's command in a form that can be run later, without the shell and the stdin of this process.
 
-    If the command starts with a ``NAME=value`` assignment, ``env`` is prepended. For a shell without a script, as in
-    ``submit -- bash < job.sh``, stdin is read into a temporary file, whose path is appended, unless stdin is a terminal
-    or empty. The file is deleted when this process exits. Any other command is unchanged.
+    A script on stdin, as in ``submit -- bash < job.sh``, is saved to a file that is deleted when this process exits.
     """
-    if argv and re.match(r"\w+=", argv[0]):  # A shell-style variable assignment.
+    if not argv:
+        return []
+    if re.match(r"\w+=", argv[0]):  # A shell-style variable assignment.
         return ["env", *argv]
-    is_shell = bool(argv) and os.path.basename(argv[0]) in SHELLS
-    if not is_shell or argv[script_index(argv) :] or sys.stdin.isatty() or not (text := sys.stdin.read()):
+
+    is_shell = os.path.basename(argv[0]) in SHELLS
+    reads_script_from_stdin = is_shell and not argv[script_index(argv) :]
+    if not reads_script_from_stdin or sys.stdin.isatty():
+        return [*argv]
+    text = sys.stdin.read()
+    if not text:
         return [*argv]
     with tempfile.NamedTemporaryFile("w", prefix="stdin-", suffix=".sh", delete=False) as file:
         file.write(text)
@@ -91,9 +96,12 @@ def read_sbatch_script(argv: Sequence[str]) -> str:
 
     The script is a shell script or a directly run ``.py`` file. Raises UsageError if those lines have bad quoting.
     """
-    text = read_command_script(argv) if argv else ""
-    with contextlib.suppress(OSError, UnicodeDecodeError):
-        text = text or (Path(argv[0]).read_text() if argv and argv[0].endswith(".py") else "")
+    if not argv:
+        return ""
+    text = read_command_script(argv)
+    if not text and argv[0].endswith(".py"):
+        with contextlib.suppress(OSError, UnicodeDecodeError):
+            text = Path(argv[0]).read_text()
     return text if sbatch_directives(text) else ""
 
 

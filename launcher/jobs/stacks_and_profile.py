@@ -15,7 +15,8 @@ from launcher.run.mailbox import query_groups
 #: Time allowed for a launcher to respond. It polls for requests once a second.
 RESPONSE_TIMEOUT_SECONDS = 15.0
 #: The timeout for a profile is its duration times the factor, plus the base.
-PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
+PROFILE_TIMEOUT_FACTOR = 10.0
+PROFILE_TIMEOUT_BASE_SECONDS = 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:

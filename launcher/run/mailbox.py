@@ -32,9 +32,13 @@ from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.common.protocol.exit_causes import RESTART_SECONDS
 from launcher.run.directory import RunDir
 
-RESTART_PREFIX, LEAVE_FILE, REQUEST_PREFIX, RESPONSE_PREFIX = "restart-", "leave", "ask-", "answer-"
+RESTART_PREFIX = "restart-"
+LEAVE_FILE = "leave"
+REQUEST_PREFIX = "ask-"
+RESPONSE_PREFIX = "answer-"
 #: Interval between checks for responses. With many groups it is longer, to limit the directory listings per second.
-POLL_INTERVAL_SECONDS, MAX_LISTINGS_PER_SECOND = 0.1, 200
+POLL_INTERVAL_SECONDS = 0.1
+MAX_LISTINGS_PER_SECOND = 200
 
 RequestHandler = Callable[[Mapping[str, Any]], Any]
 

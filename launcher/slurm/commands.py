@@ -162,10 +162,13 @@ class Slurm:
             jobs += [job for job in self.jobs(*sorted(unlisted)) if job.array_job_id in unlisted]
 
         arrays = {(job.array_job_id, job.tag) for job in jobs}
-        added_at = {array[0]: members.added_at(*array) for array in arrays if members.includes(*array)}
-        return [
-            replace(job, added_at=t) if t else job for job in jobs if (t := added_at.get(job.array_job_id)) is not None
-        ]
+        added_at = {job_id: members.added_at(job_id, tag) for job_id, tag in arrays if members.includes(job_id, tag)}
+        tasks = []
+        for job in jobs:
+            if job.array_job_id in added_at:
+                added = added_at[job.array_job_id]
+                tasks.append(replace(job, added_at=added) if added else job)
+        return tasks
 
     def tasks(self, run: RunDir) -> list[Job]:
         """Return the Slurm tasks of a run or, for a run without Slurm, one simulated task per replica group.

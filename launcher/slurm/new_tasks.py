@@ -25,6 +25,7 @@ from launcher.common.files import exists_in_listing, read_json
 from launcher.config.setting_layers import read_task_settings, without_job_variables
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
+from launcher.run.manifest import Manifest
 from launcher.slurm import job_script
 from launcher.slurm.commands import Slurm, sbatch_variables
 from launcher.slurm.job_requests import (
@@ -144,18 +145,9 @@ def submit_replacements(
     """
     manifest = run.manifest()
     record = Submission.load(run)
-    submission = record or Submission(
-        flags=[
-            f"--nodes={manifest.nodes_per_group}",
-            f"--signal=B:USR2@{read_task_settings(env).notice:.0f}",
-            "--export=ALL",
-        ],
-        job=["", manifest.script, *manifest.script_args] if manifest.script else [],
-        folder=env.get("SLURM_SUBMIT_DIR"),
-    )
+    submission = record or _plain_sbatch_submission(manifest, env)
     slurm = _client(run, submission, env)
-    sources = replicas if source is None else [source]
-    old_tasks = [task for job in slurm.tasks(run) if job.task in sources and (task := _task_to_copy(job))]
+    old_tasks = _tasks_to_copy(slurm.tasks(run), replicas if source is None else [source])
     if not old_tasks:
         raise KitError("the task was held or has ended in the meantime")
 
@@ -164,7 +156,7 @@ def submit_replacements(
     variables = " ".join(map(job_script.flag_of_variable, sbatch_variables({**submission.sbatch, **env})))
     recorded = submission.task_flags(on_idle_nodes=on_idle_nodes, dropped=[*START_FLAGS, "--exclude"])
     exclusion = [f"--exclude={','.join(exclude)}"] if exclude else []
-    max_times = _max_times(slurm, {job["Partition"] for job in requests.values() if "Partition" in job})
+    max_times = _max_times(slurm, requests.values())
     has_own_limit = any(flag.startswith("--time=") for flag in recorded)
     arrays: dict[tuple[str, ...], list[int]] = {}
     for task in old_tasks:
@@ -172,7 +164,8 @@ def submit_replacements(
         job = within_partition_limit(job, max_times.get(job.get("Partition", ""), ""), has_own_limit=has_own_limit)
         flags = recorded if record else [*recorded, *_unrecorded_flags(slurm, task.name, job, text)]
         flags = with_current_requests(flags, job, f"{text} {variables}")
-        arrays.setdefault(tuple(flags), []).extend([task.task or 0] if source is None else replicas)
+        new_indices = [task.task or 0] if source is None else replicas
+        arrays.setdefault(tuple(flags), []).extend(new_indices)
 
     with tempfile.TemporaryDirectory(prefix="tft-job-") as directory:
         command = requests[old_tasks[0].name].get("Command", "job.sh").split()[0]
@@ -188,14 +181,29 @@ def submit_replacements(
                 fallback = recorded if record else _without_site_partition(slurm, array_flags, str(script))
                 # Slurm also rejects a preference that only the excluded nodes satisfy.
                 fallback = job_script.without_flags(fallback, ["--prefer"])
-                if not (omitted := [flag for flag in array_flags if flag not in fallback]):
+                omitted = [flag for flag in array_flags if flag not in fallback]
+                if not omitted:
                     raise
                 log_error(f"{error}; submitting the replacement again without {shlex.join(omitted)}")
                 slurm.submit_to_run(run, [*fallback, *placement], str(script), submission.job[1:])
 
 
-def _max_times(slurm: Slurm, partitions: Iterable[str]) -> dict[str, str]:
-    """Query the ``MaxTime`` of each partition, omitting those that the site hides."""
+def _plain_sbatch_submission(manifest: Manifest, env: Mapping[str, str]) -> Submission:
+    """Reconstruct the part of a plain sbatch command that the manifest and a task's environment determine."""
+    return Submission(
+        flags=[
+            f"--nodes={manifest.nodes_per_group}",
+            f"--signal=B:USR2@{read_task_settings(env).notice:.0f}",
+            "--export=ALL",
+        ],
+        job=["", manifest.script, *manifest.script_args] if manifest.script else [],
+        folder=env.get("SLURM_SUBMIT_DIR"),
+    )
+
+
+def _max_times(slurm: Slurm, jobs: Iterable[Mapping[str, str]]) -> dict[str, str]:
+    """Query the ``MaxTime`` of the jobs' partitions, omitting those that the site hides."""
+    partitions = {job["Partition"] for job in jobs if "Partition" in job}
     limits = {}
     for partition in partitions:
         with absorb("query the partition's time limit", KitError):
@@ -222,19 +230,26 @@ def _without_site_partition(slurm: Slurm, flags: Sequence[str], script: str) -> 
     A ``job_submit`` plugin may choose the partition, and reject jobs that name it.
     """
     others = job_script.without_flags(flags, ["--partition"])
+    if others == [*flags]:
+        return flags
     with contextlib.suppress(KitError):  # The caller reports the original rejection.
-        chosen = (
-            re.search(r" in partition (\S+)", slurm.test_submission(others, script)) if others != [*flags] else None
-        )
+        chosen = re.search(r" in partition (\S+)", slurm.test_submission(others, script))
         if chosen and f"--partition={chosen[1]}" in flags:
             return others
     return flags
 
 
-def _task_to_copy(job: Job) -> Job | None:
-    """Return the most advanced of a group's tasks that Slurm would still run, or None if a user has held one."""
-    tasks = [task for task in job.group_tasks if task.will_run(time.time())]
-    return tasks[0] if tasks and not any(task.is_held_by_user for task in tasks) else None
+def _tasks_to_copy(jobs: Iterable[Job], replicas: Collection[int]) -> list[Job]:
+    """Return each group's most advanced task that Slurm would still run. A copy must not bypass a user's hold."""
+    selected = []
+    for job in jobs:
+        if job.task not in replicas:
+            continue
+        tasks = [task for task in job.group_tasks if task.will_run(time.time())]
+        is_held = any(task.is_held_by_user for task in tasks)
+        if tasks and not is_held:
+            selected.append(tasks[0])
+    return selected
 
 
 def _client(run: RunDir, submission: Submission, env: Mapping[str, str]) -> Slurm:

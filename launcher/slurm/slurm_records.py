@@ -184,7 +184,8 @@ def gpu_types(gres: str) -> tuple[str, ...]:
 def _gpu_entries(gres: str) -> list[list[str]]:
     """Return the colon-separated fields of each GPU entry in a GRES list."""
     items = re.sub(r"\([^)]*\)", "", gres).split(",")
-    return [fields for item in items if (fields := item.split(":"))[0] == "gpu"]
+    entries = [item.split(":") for item in items]
+    return [fields for fields in entries if fields[0] == "gpu"]
 
 
 def first_host(nodes: str) -> str:
@@ -201,8 +202,11 @@ def merge_by_index(tasks: Iterable[Job]) -> list[Job]:
     merged = []
     for group_tasks in by_index.values():
         best, *others = sorted(group_tasks, key=_precedence, reverse=True)
-        active, ended = [job for job in others if job.is_active], [job for job in others if not job.is_active]
-        merged.append(replace(best, duplicates=tuple(active), ended=tuple(ended)) if others else best)
+        if others:
+            active = tuple(job for job in others if job.is_active)
+            ended = tuple(job for job in others if not job.is_active)
+            best = replace(best, duplicates=active, ended=ended)
+        merged.append(best)
     return merged
 
 
@@ -246,6 +250,14 @@ def _parse_job(parts: Sequence[str]) -> Job:
     # These are all forms of pending: held after a requeue, held after its reservation was deleted, or expedited.
     if state in ("REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT", "EXPEDITING"):
         state = "PENDING"
+
+    # squeue prints placeholders for missing values.
+    if start == "N/A":
+        start = ""
+    if excluded == "(null)":
+        excluded = ""
+    if reservation == "(null)":
+        reservation = ""
     return Job(
         job_id=int(job_id),
         array_job_id=int(array) if array.isdecimal() else int(job_id),
@@ -253,13 +265,13 @@ def _parse_job(parts: Sequence[str]) -> Job:
         state=state,
         node=node,
         reason=reason,
-        start="" if start == "N/A" else start,
+        start=start,
         end=end,
         has_hold=priority == "0",
-        excluded="" if excluded == "(null)" else excluded,
+        excluded=excluded,
         tag=JobTag.parse(command),
-        uses_reservation=reservation not in ("", "(null)"),
-        reservation="" if reservation == "(null)" else reservation,
+        uses_reservation=bool(reservation),
+        reservation=reservation,
         has_multiple_partitions="," in partition,
     )
 

@@ -67,7 +67,8 @@ _STALE = re.compile(
 _ROUTINE_EVENT = re.compile(rb'\{"t":[\d.]+,"kind":"(?:metrics|weights)"')
 #: In an uninterrupted sequence of commits, keep this many at each end, and every Nth in between. That is enough to
 #: measure the step time and the pause that followed.
-_EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
+_EDGE_COMMITS = 3
+_COMMIT_STRIDE = 20
 #: The commits on both sides of a gap of more than this many median steps are kept too, because the gap is lost time.
 _PAUSE_STEPS = 2.0
 _EVENT_TIME = re.compile(rb'\{"t":(\d+\.?\d*),')

@@ -59,7 +59,7 @@ class Backoff:
     @property
     def seconds(self) -> int:
         """The full length of the backoff at this level."""
-        return FIRST_BACKOFF_SECONDS << self.level >> 1
+        return int(FIRST_BACKOFF_SECONDS * 2 ** (self.level - 1))
 
     def recent(self, now: float) -> Backoff:
         """Return this backoff, or an empty one if it expired more than `FORGET_AFTER_SECONDS` ago."""
@@ -83,8 +83,13 @@ class Fallbacks:
 
         Overlap uses NCCL, so it is also suspended while NCCL is.
         """
-        suspended = Transport.NCCL if now < self.nccl.until else Transport.OVERLAP if now < self.overlap.until else 0
-        return Transport(min(max(fastest, suspended + 1), safest))
+        if now < self.nccl.until:
+            available = Transport.TCP
+        elif now < self.overlap.until:
+            available = Transport.NCCL
+        else:
+            available = Transport.OVERLAP
+        return Transport(min(max(fastest, available), safest))
 
     def after_failure(self, transport: Transport, now: float, levels: int = 1) -> Fallbacks:
         """Return the history in which ``transport``, which must not be TCP, is suspended from ``now`` on."""

@@ -132,10 +132,16 @@ class RankSnapshot:
         return cls(**{**fields, "calls": calls, "stack": stack, "seems_to_wait": WaitTarget(fields["seems_to_wait"])})
 
     @property
+    def pending_calls(self) -> list[CollectiveCall]:
+        """The collectives that the rank has entered and that have not completed."""
+        return [call for call in self.calls if not call.done]
+
+    @property
     def wait_target(self) -> WaitTarget:
         """What the rank is probably waiting for, judged from its collectives, its stack and `seems_to_wait`."""
-        is_in_collective = any(not call.done for call in self.calls)
-        return WaitTarget.OTHERS if is_in_collective or is_in_distributed_code(self.stack) else self.seems_to_wait
+        if self.pending_calls or is_in_distributed_code(self.stack):
+            return WaitTarget.OTHERS
+        return self.seems_to_wait
 
     @property
     def line(self) -> StackFrame | None:
@@ -227,15 +233,18 @@ class Blame:
     def as_event(self) -> HeldUpEvent:
         """Return a ``held_up`` event, with the node and GPU of the first faulty rank only."""
         first = self.ranks[0]
+        location, file = "", ""
+        if line := self.line:
+            location, file = str(line), line.file
         return HeldUpEvent(
             fault=self.fault.name,
             rank=first.rank,
             ranks=[rank.rank for rank in self.ranks],
             node=first.node,
             gpu=first.gpu,
-            collective=str(self.call) if self.call else "",
-            line=str(self.line) if self.line else "",
-            file=self.line.file if self.line else "",
+            collective=str(self.call or ""),
+            line=location,
+            file=file,
             text=self.message,
         )
 
@@ -249,33 +258,53 @@ def format_call(call: CollectiveCall) -> str:
 
 
 def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Guess which ranks cause an assumed hang, blaming several as a last resort, or return None without ranks."""
+    """Guess which ranks cause an assumed hang. The result is None only if there are no ranks."""
     if not ranks:
         return None
+    return next(filter(None, _diagnose_hang(ranks)))
 
-    exited = [rank for rank in ranks if rank.trouble == EXITED]
-    running = [rank for rank in ranks if rank not in exited]
-    if any(rank.wait_target is not WaitTarget.OTHERS for rank in running):
-        exited = []  # The exited ranks timed out while waiting for a rank that is still running.
 
-    silent = [rank for rank in running if rank.trouble == UNRESPONSIVE]
-    known = [rank for rank in running if rank not in silent]
+def _diagnose_hang(ranks: Sequence[RankSnapshot]) -> Iterator[Blame | None]:
+    """Yield the result of each rule, from the strongest evidence to the weakest. The last rule always blames ranks."""
+    running = [rank for rank in ranks if rank.trouble != EXITED]
+    known = [rank for rank in running if rank.trouble != UNRESPONSIVE]
     stopped = [rank for rank in known if rank.trouble]
+    yield blame_not_running(stopped, ranks)
+    yield blame_mismatched(ranks)
+
     behind = [rank for rank in known if rank.wait_target is not WaitTarget.OTHERS]
+    yield blame_absent(known, behind)
+    is_ambiguous = _is_ambiguous(ranks, behind)
+    if not is_ambiguous:
+        yield blame_lagging(known, behind)
+
+    # A rank can be busy inside distributed code, for example while it loads a checkpoint.
     busy = [rank for rank in known if rank.seems_to_wait is WaitTarget.NOTHING]
-    # Without records, a rank that spins while it waits for its GPU looks busier than the rank that blocks it.
-    is_ambiguous = not any(rank.calls for rank in ranks) and len({rank.line for rank in behind}) > 1
-    is_ambiguous = is_ambiguous and not all(rank.is_off_cpu for rank in least_blocked_ranks(behind))
-    return (
-        blame_not_running(stopped, ranks)
-        or blame_mismatched(ranks)
-        or blame_absent(known, behind)
-        or (None if is_ambiguous else blame_lagging(known, behind))
-        or blame_absent(known, busy)  # For example, loading a checkpoint inside distributed code.
-        or blame_not_running(exited, ranks)
-        or blame_not_running(silent, ranks)
-        or (blame_without_evidence(running) if is_ambiguous else blame_equally(least_blocked_ranks(running)))
-    )
+    yield blame_absent(known, busy)
+
+    # If a running rank is not waiting for others, the exited ranks timed out while they waited for that rank.
+    if all(rank.wait_target is WaitTarget.OTHERS for rank in running):
+        exited = [rank for rank in ranks if rank.trouble == EXITED]
+        yield blame_not_running(exited, ranks)
+    silent = [rank for rank in ranks if rank.trouble == UNRESPONSIVE]
+    yield blame_not_running(silent, ranks)
+
+    if is_ambiguous:
+        yield blame_without_evidence(running)
+    else:
+        yield blame_equally(least_blocked_ranks(running))
+
+
+def _is_ambiguous(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot]) -> bool:
+    """Return True if the snapshots do not show which of the ranks in ``behind`` blocks the others.
+
+    Without records, a rank that spins while it waits for its GPU looks busier than the rank that blocks it.
+    """
+    has_records = any(rank.calls for rank in ranks)
+    lines = {rank.line for rank in behind}
+    if has_records or len(lines) <= 1:
+        return False
+    return not all(rank.is_off_cpu for rank in least_blocked_ranks(behind))
 
 
 def blame_without_evidence(ranks: Sequence[RankSnapshot]) -> Blame:
@@ -300,7 +329,8 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
     if not failed:
         return None
 
-    open_calls = [call for rank in ranks for call in rank.calls if not call.done and not rank.trouble]
+    responsive = [rank for rank in ranks if not rank.trouble]
+    open_calls = [call for rank in responsive for call in rank.pending_calls]
     most_waited_in = Counter(call._replace(t=0.0) for call in open_calls).most_common(1)
     call = most_waited_in[0][0] if most_waited_in else None
 
@@ -325,12 +355,12 @@ def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]
         rank.rank: {call.group: call.number for call in sorted(rank.calls, key=attrgetter("number"))} for rank in ranks
     }
     # For each rank: the ranks that it is waiting for, and the collective in which it waits for each.
-    waits: dict[int, dict[int, CollectiveCall]] = {
-        rank.rank: {
-            other: call for call in rank.calls if not call.done for other in ranks_missing_from(call, latest_numbers)
-        }
-        for rank in ranks
-    }
+    waits: dict[int, dict[int, CollectiveCall]] = {rank.rank: {} for rank in ranks}
+    for rank in ranks:
+        for call in rank.pending_calls:
+            for other in ranks_missing_from(call, latest_numbers):
+                waits[rank.rank][other] = call
+
     waiter_counts = Counter(other for others in waits.values() for other in others)
     idle = [rank for rank in suspects if waiter_counts[rank.rank] and not waits[rank.rank]]
     if not idle:
@@ -365,9 +395,11 @@ def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
     least = min(rank.wait_target for rank in ranks)
     if least is WaitTarget.OTHERS:
         return list(ranks)
-    blamed = [rank for rank in ranks if rank.wait_target is least]
-    groups = [[rank for rank in blamed if rank.line == line] for line in dict.fromkeys(rank.line for rank in blamed)]
-    return min(groups, key=len)
+    by_line = defaultdict[StackFrame | None, list[RankSnapshot]](list)
+    for rank in ranks:
+        if rank.wait_target is least:
+            by_line[rank.line].append(rank)
+    return min(by_line.values(), key=len)
 
 
 def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mapping[str, int]]) -> list[int]:
@@ -402,9 +434,8 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
     first = min(mismatches, key=lambda each: min(call.t for call in each.values()))
     typical = Counter(call_signature(first[rank]) for rank in sorted(first)).most_common(1)[0][0]
     typical_call = next(call for call in first.values() if call_signature(call) == typical)
-    outliers = ranks_on_same_line(
-        [rank for rank in ranks if rank.rank in first and call_signature(first[rank.rank]) != typical]
-    )
+    differing = {rank for rank, call in first.items() if call_signature(call) != typical}
+    outliers = ranks_on_same_line([rank for rank in ranks if rank.rank in differing])
     description = f"entered {format_call(first[outliers[0].rank])} while the others entered {format_call(typical_call)}"
     return Blame(fault=RankFault.DIFFERS, ranks=outliers, description=description, call=typical_call)
 
@@ -424,9 +455,13 @@ def ranks_on_same_line(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
 
 def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Blame | None:
     """Return a diagnosis if a collective has been pending for over ``seconds`` and a culprit stands out, else None."""
-    since = min((call.t for rank in ranks for call in rank.calls if not call.done), default=now)
-    blamed = find_culprit(ranks) if now - since > seconds else None
-    return None if blamed is None or blamed.fault is RankFault.ALONE else blamed
+    since = min((call.t for rank in ranks for call in rank.pending_calls), default=now)
+    if now - since <= seconds:
+        return None
+    blamed = find_culprit(ranks)
+    if blamed is None or blamed.fault is RankFault.ALONE:
+        return None
+    return blamed
 
 
 # -- Slow ranks ----------------------------------------------------------------------------------

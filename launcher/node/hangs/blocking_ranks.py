@@ -19,9 +19,11 @@ from launcher.node.hangs.blamed_rank import Blame, RankFault, RankSnapshot, Wait
 
 #: Interval between polls.
 POLL_INTERVAL_SECONDS = 60.0
-#: To locate a slow rank's line: the samples needed in which the others are waiting for it, the maximum number of polls,
-#: and their interval. Many polls are allowed, because a single step can last as long as all of them.
-REQUIRED_SAMPLES, MAX_SAMPLE_POLLS, SAMPLE_INTERVAL_SECONDS = 15, 200, 0.07
+#: Number of samples needed to locate a slow rank's line. A sample counts if the others are waiting for that rank.
+REQUIRED_SAMPLES = 15
+#: Many polls are allowed, because a single step can last as long as all of them.
+MAX_SAMPLE_POLLS = 200
+SAMPLE_INTERVAL_SECONDS = 0.07
 
 InspectRanks = Callable[..., Sequence[RankSnapshot]]
 """Returns a snapshot of every rank, including its stack if ``with_stacks`` is true."""

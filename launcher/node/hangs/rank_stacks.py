@@ -43,16 +43,21 @@ SOCKET_DIR_CANDIDATES = ("/dev/shm", "/tmp", tempfile.gettempdir())  # noqa: S10
 RESPONSE_TIMEOUT_SECONDS = 2.5
 #: A stack dump counts as complete once its file has not grown for this long.
 DUMP_SETTLE_SECONDS = 0.1
-#: The handler that returns torch's wait counters, and the prefix of the counters that track waits for another rank to
-#: write to a store.
-WAIT_COUNTERS_HANDLER, STORE_COUNTER_PREFIX = "wait_counter_values", "pytorch.wait_counter.TCPStore__"
-#: Name prefixes of NCCL collectives, and of the NCCL process groups that torchft creates.
-NCCL, TORCHFT_GROUP_PREFIX = "nccl", "torchft_"
-#: The handler that returns one backend's Flight Recorder, by default gloo's, and the NCCL backend of torch 2.15 and
-#: later, which has its own recorder.
-RECORDER_HANDLER, REWRITTEN_NCCL = "fr_trace_json", "nccl2"
+#: The handler that returns torch's wait counters.
+WAIT_COUNTERS_HANDLER = "wait_counter_values"
+#: Prefix of the counters that track waits for another rank to write to a store.
+STORE_COUNTER_PREFIX = "pytorch.wait_counter.TCPStore__"
+#: Name prefix of NCCL collectives.
+NCCL = "nccl"
+#: Name prefix of the NCCL process groups that torchft creates.
+TORCHFT_GROUP_PREFIX = "torchft_"
+#: The handler that returns one backend's Flight Recorder, by default gloo's.
+RECORDER_HANDLER = "fr_trace_json"
+#: The NCCL backend of torch 2.15 and later, which has its own recorder.
+REWRITTEN_NCCL = "nccl2"
 #: The timeout for a profile is its duration times the factor, plus the base.
-PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 30.0
+PROFILE_TIMEOUT_FACTOR = 10.0
+PROFILE_TIMEOUT_BASE_SECONDS = 30.0
 #: Matches the message that torch prints before it aborts a rank because of a GPU error, an NCCL failure or an NCCL
 #: timeout. With gloo, torch raises an exception instead.
 ABORT_PATTERN = re.compile("watchdog thread terminated with exception: (.*)")
@@ -66,8 +71,10 @@ TAIL_BYTES = 1 << 20
 RUNNING_STATE = "R"
 #: The ``ps`` states of a stopped process.
 STOPPED_STATES = ("T", "t")
-#: The ``ps`` state of a waiting process. A process in sleep() has it too, and is recognized by its kernel wait channel.
-SLEEPING_STATE, SLEEP_WCHAN = "S", "nanosleep"
+#: The ``ps`` state of a waiting process.
+SLEEPING_STATE = "S"
+#: The kernel wait channel that distinguishes a process in sleep() from other waiting processes.
+SLEEP_WCHAN = "nanosleep"
 #: Why a process does not respond, by its ``ps`` state.
 STATE_DESCRIPTIONS = {
     "T": "is stopped",

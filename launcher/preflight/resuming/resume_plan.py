@@ -52,8 +52,8 @@ def plan_resume(
     if request is None:
         model = {name: value for name, value in new.values.items() if name.startswith("model.")}
         changes = [*describe_changes(old.values, model, 0)] if old else []
-        lines = (f"loading only the weights from {origin}: training starts at step 1 with a new optimizer", *changes)
-        return ResumePlan(lines=lines, problems=tuple(problems))
+        lines = [f"loading only the weights from {origin}: training starts at step 1 with a new optimizer", *changes]
+        return ResumePlan(lines=tuple(lines), problems=tuple(problems))
 
     step, total = request.step, new.values["training.steps"]
     if total <= step:
@@ -61,18 +61,24 @@ def plan_resume(
             f"nothing is left to train: {checkpoint.path} is at step {step:,}, and training.steps ({total:,}) is the "
             f"total including those steps. For {total:,} more steps, add `-- --training.steps {step + total}`"
         )
-    data = _plan_data(checkpoint, old, new.data, request) if new.data and step else None
-    changes = [*describe_changes(old.values, new.values, step)] if old else []
-    summary = "no setting changes" if old else "the settings of the checkpoint's run are unknown and were not compared"
-    start = (
-        f"at step {step + 1:,}: {total - step:,} of {total:,} steps remain" if step else "at the step that it stores"
-    )
-    return ResumePlan(
-        step=step,
-        phase=data.phase if data else None,
-        lines=(f"resuming from {origin} {start}", *(data.lines if data else ()), *(changes or [summary])),
-        problems=(*problems, *(data.problems if data else ())),
-    )
+    if step:
+        lines = [f"resuming from {origin} at step {step + 1:,}: {total - step:,} of {total:,} steps remain"]
+    else:
+        lines = [f"resuming from {origin} at the step that it stores"]
+
+    phase = None
+    if new.data and step:
+        data = _plan_data(checkpoint, old, new.data, request)
+        phase = data.phase
+        lines += data.lines
+        problems += data.problems
+
+    if old:
+        changes = [*describe_changes(old.values, new.values, step)]
+        lines += changes or ["no setting changes"]
+    else:
+        lines.append("the settings of the checkpoint's run are unknown and were not compared")
+    return ResumePlan(step=step, phase=phase, lines=tuple(lines), problems=tuple(problems))
 
 
 def _plan_data(checkpoint: CheckpointContents, old: RunFacts | None, new: RunData, request: DataRequest) -> DataPlan:
