@@ -7,7 +7,6 @@ from launcher.data.batch_advice import MIN_SUGGESTED_GAIN, Batch, describe_idle_
 from launcher.data.batch_schedule import FIXED
 from launcher.monitor.formatting import format_duration
 from launcher.monitor.state.run_state import RunState
-from launcher.run.run_kind import RunKind
 
 #: How long groups must be missing. A restart or a requeue takes less, and changing the schedule requires a resume.
 LONG_ABSENCE_SECONDS = 1800.0
@@ -42,7 +41,7 @@ def describe_batch_problem(state: RunState, *, can_scale: bool = False) -> str:
     """
     manifest = state.manifest
     groups = max(state.target_group_count, len(state.members))
-    if manifest.kind is not RunKind.BUILTIN_TRAINER or not manifest.micro_batches or not groups or state.finished:
+    if not manifest.micro_batches or not groups or state.finished:
         return ""
     batch = Batch.from_plan(manifest)
     text, enough = describe_idle_gpus(batch, groups), batch.fewest_groups(groups)
