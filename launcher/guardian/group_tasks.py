@@ -35,11 +35,14 @@ class GroupTasks:
             return next((task for task in self.all if task.name == attempt.task), None)
         if len(self.all) == 1:
             return self.all[0]
-        on_host = [task for task in self.all if task.node and first_host(task.node) == self.group.host]
-        if launched := [task for task in on_host if task.state != "RUNNING" or self._started_before_launch(task)]:
-            return launched[-1]
-        earlier = [task for task in self.live or self.all if task.added_at < attempt.launched_at]
-        return earlier[-1] if earlier else (self.live or self.all)[0]
+
+        for task in reversed(self.all):
+            is_on_host = bool(task.node) and first_host(task.node) == self.group.host
+            if is_on_host and (task.state != "RUNNING" or self._started_before_launch(task)):
+                return task
+        candidates = self.live or self.all
+        earlier = [task for task in candidates if task.added_at < attempt.launched_at]
+        return earlier[-1] if earlier else candidates[0]
 
     def _started_before_launch(self, task: Job) -> bool:
         """Return True if a task started before its own latest launch or, if that is unknown, before the group's."""

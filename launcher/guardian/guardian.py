@@ -81,7 +81,9 @@ class Guardian:
         self._retries = RetryTable()
         self._node_failure_log = bad_nodes.NodeFailureLog(run)
         self._reported_problems: set[str] = set()
-        self._next_probe_at = self._next_purge_check_at = self._next_heartbeat_at = 0.0
+        self._next_probe_at = 0.0
+        self._next_purge_check_at = 0.0
+        self._next_heartbeat_at = 0.0
 
     @classmethod
     @contextlib.contextmanager
@@ -127,14 +129,13 @@ class Guardian:
         return Watcher.for_run(self._run, self._slurm, event_log=self._run.guardian_events, may_act=True)
 
     def run_once(self, watcher: Watcher) -> list[MonitorNotice]:
-        """Start due uploads and checkpoint hooks, perform or defer recovery actions, log bad nodes, and return notices.
-
-        This blocks while it waits for launchers to respond. An action is deferred to a later poll if its retry interval
-        has not passed, if a probe has just found an unreachable launcher, or if it needs Slurm and the Slurm status is
-        stale.
-        """
+        """Act on the watcher's latest poll and return the notices. This blocks while launchers or Slurm respond."""
         snapshot = watcher.snapshot()
-        notices: list[MonitorNotice] = []
+        self._do_housekeeping(snapshot)
+        return self._recover_groups(watcher, snapshot)
+
+    def _do_housekeeping(self, snapshot: Snapshot) -> None:
+        """Maintain the run's checkpoints and records. A file error here must not prevent a recovery."""
         if time.time() >= self._next_heartbeat_at:
             self._next_heartbeat_at = time.time() + HEARTBEAT_INTERVAL_SECONDS
             with absorb("update the guardian's heartbeat", OSError):
@@ -157,20 +158,26 @@ class Guardian:
         with absorb("remove the records of purged jobs", OSError):
             self._forget_purged_jobs(snapshot)
 
+    def _recover_groups(self, watcher: Watcher, snapshot: Snapshot) -> list[MonitorNotice]:
+        """Perform the actions that are due. The rules yield the others again after a later poll."""
         actions = list(required_actions(snapshot, self._retries, has_cancel_marker=watcher.has_cancel_marker))
-        if unreachable := self._probe(snapshot, [action for action in actions if action.kind == "probe"]):
+        probes = [action for action in actions if action.kind == "probe"]
+        if unreachable := self._probe(snapshot, probes):
             # Decide the rest after the next poll: a launcher may have reported its exit during the probe.
-            return notices + self._record(watcher, unreachable)
+            return self._record(watcher, unreachable)
 
         due = [action for action in actions if action.kind != "probe" and self._is_due(snapshot, action)]
         # Slurm actions must not be based on a stale status. If it is stale, they wait for a later poll.
-        if any(action.kind != "restart" for action in due) and not watcher.confirm_status_or_request_refresh():
+        needs_slurm = any(action.kind != "restart" for action in due)
+        if needs_slurm and not watcher.confirm_status_or_request_refresh():
             due = [action for action in due if action.kind == "restart"]
         due.sort(key=lambda action: action.kind in SUBMISSIONS)  # A submission can block for a long time.
         try:
             batches = self._slurm_actions.form_batches(snapshot.state, due)
         except KitError as error:
-            return notices + self._report_once(f"guardian: could not read the tasks' excluded nodes: {error}")
+            return self._report_once(f"guardian: could not read the tasks' excluded nodes: {error}")
+
+        notices = []
         for batch in batches:
             try:
                 notices += self._execute_and_record(watcher, snapshot, batch)
@@ -198,9 +205,6 @@ class Guardian:
         A probe fails if its launcher does not respond, cannot reach the lighthouse, or names a silent node of its
         group. A healthy peer is pinged too. If it fails as well, the shared file system or the lighthouse's host is
         presumed to be at fault, and the result is empty.
-
-        The result is also empty, and nothing is sent, if there is no healthy peer or if pings with an empty result were
-        sent within the retry interval.
         """
         peer = healthy_peer(snapshot)
         if not probes or peer is None or time.time() < self._next_probe_at:
@@ -210,7 +214,8 @@ class Guardian:
             replies = mailbox.query_groups(
                 self._run, {"do": "ping"}, [peer, *(each.replica for each in probes)], PROBE_TIMEOUT_SECONDS
             )
-        unreachable = failed_probes(probes, replies) if replies.get(peer, False) is not False else []
+        has_peer_responded = replies.get(peer, False) is not False
+        unreachable = failed_probes(probes, replies) if has_peer_responded else []
         self._next_probe_at = 0.0 if unreachable else time.time() + ACTIONS["probe"].retry_seconds
         return unreachable
 
@@ -228,7 +233,7 @@ class Guardian:
                 for action in batch.actions:
                     attempt = snapshot.state.groups[action.replica].attempt
                     mailbox.request_restart(self._run.lease_dir(action.replica), attempt)
-            case "requeue" if any(task.state == "COMPLETING" for action in batch.actions for task in action.tasks):
+            case "requeue" if any(task.state == "COMPLETING" for task in batch.tasks):
                 # If a user then cancels the task, only this record distinguishes it from a task that has just failed.
                 notices = self._record(watcher, batch.actions)
                 self._slurm_actions.execute(snapshot.state, batch)

@@ -4,8 +4,11 @@ Slurm keeps a task on an unreachable node until ``SlurmdTimeout`` expires, and d
 is ``COMPLETING``. The guardian avoids both delays in these steps:
 
 1. ``probe``: if a group has dropped out of the quorum without reporting why, ping its launcher, which pings the
-   group's other nodes.
-2. ``submit``: record the request, and submit a second task. The old task stays, so a rejection costs nothing.
+   group's other nodes. A healthy group must respond too, which rules out a stalled file system or an isolated login
+   node.
+2. ``submit``: record the request, and submit a second task. The old task stays, so a rejection costs nothing. Groups
+   that fail together share one job array. The submitting process must have inherited the run's environment, which may
+   contain secrets and is never written to disk (`launcher/slurm/new_tasks.py`).
 3. ``replace``: report the new task once the submission is confirmed or Slurm lists the task.
 4. ``cancel``: once one of the two tasks runs the group, cancel the other. A task that is just starting is requeued
    first (``withdraw``), because it may take over the group at any moment.
@@ -63,18 +66,23 @@ def stuck_reason(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> str:
     """Return why a node failure keeps a live task from running its group for minutes, or "" if none does."""
     if task.is_held_by_user or not task.node:
         return ""
-    group, host = tasks.group, first_host(task.node)
+    group = tasks.group
+    host = first_host(task.node)
     if _is_on_probed_node(group, task) and (task.state == "COMPLETING" or _is_silent(snapshot, tasks)):
         return f"{group.latest_attempt.silent_node} is unreachable"
 
     seconds = snapshot.now - task.state_since
-    node = snapshot.slurm.nodes.get(host)
     is_waiting = task.state == "COMPLETING" or (task.state == "RUNNING" and not tasks.has_launched(task))
-    if is_waiting and seconds > SILENT_TASK_TIMEOUT_SECONDS and node is not None and not node.is_responding:
+    if is_waiting and seconds > SILENT_TASK_TIMEOUT_SECONDS and _is_unresponsive(snapshot, host):
         return f"{host} does not respond to Slurm"
     if task.state == "COMPLETING" and seconds > STUCK_TASK_TIMEOUT_SECONDS:
         return f"its task is still COMPLETING on {task.node} after {seconds:.0f} s"
     return ""
+
+
+def _is_unresponsive(snapshot: Snapshot, host: str) -> bool:
+    node = snapshot.slurm.nodes.get(host)
+    return node is not None and not node.is_responding
 
 
 def blocked_node(group: GroupStatus, task: Job) -> str:
@@ -105,21 +113,18 @@ def _has_failed_probe(group: GroupStatus) -> bool:
 
 
 def _is_silent(snapshot: Snapshot, tasks: GroupTasks) -> bool:
-    """Guess whether the group's attempt has vanished from its running task without reporting an exit.
+    """Guess whether the group's attempt has vanished from its running task without reporting an exit."""
+    group = tasks.group
+    task = tasks.current
+    if task is None or task.state != "RUNNING" or group.latest_attempt.has_ended:
+        return False
 
-    The group must have been lost for `SILENT_TASK_TIMEOUT_SECONDS`, or be starting on a node that Slurm reports as
-    unresponsive. A group that is waiting for a quorum does not count as lost.
-    """
-    group, task = tasks.group, tasks.current
     if group.state is GroupState.STARTING:  # It has not joined a quorum, so only Slurm can detect the loss.
-        node = snapshot.slurm.nodes.get(group.host)
-        is_missing = node is not None and not node.is_responding
+        is_missing = _is_unresponsive(snapshot, group.host)
     else:
         is_lost = group.state is GroupState.LOST and snapshot.now - group.since > SILENT_TASK_TIMEOUT_SECONDS
         is_missing = is_lost and group.replica not in snapshot.state.waiting.requested
-    if not is_missing or group.latest_attempt.has_ended or task is None or task.state != "RUNNING":
-        return False
-    return tasks.has_launched(task) and first_host(task.node) == group.host
+    return is_missing and tasks.has_launched(task) and first_host(task.node) == group.host
 
 
 def replacement_actions(snapshot: Snapshot, tasks: GroupTasks, kept: Sequence[Job]) -> Iterator[GuardianAction]:
@@ -159,44 +164,63 @@ def unreported_replacement_actions(tasks: GroupTasks) -> Iterator[GuardianAction
 
 def redundant_tasks(snapshot: Snapshot, tasks: GroupTasks, *, has_finished: bool) -> dict[str, str]:
     """Map the names of a group's unneeded live tasks to the reason. A task that a user holds is never included."""
-    reasons = {
-        task.name: _redundancy(snapshot, tasks, task, has_finished=has_finished)
-        for task in tasks.live
-        if not task.is_held_by_user
-    }
+    reasons = {}
+    pending = []
+    for task in tasks.live:
+        if task.is_held_by_user:
+            continue
+        if why := _redundancy(snapshot, tasks, task, has_finished=has_finished):
+            reasons[task.name] = why
+        elif task.state == "PENDING" and not task.is_held_at_requeue_limit:
+            pending.append(task)
+
     # Of several waiting tasks, keep the current one, or else the one that has been in the queue longest.
-    pending = [
-        task
-        for task in tasks.live
-        if task.state == "PENDING" and reasons.get(task.name) == "" and not task.is_held_at_requeue_limit
-    ]
     pending.sort(key=lambda task: task is not tasks.current)
-    reasons |= {task.name: f"{pending[0].name} is in the queue" for task in pending[1:]}
-    return {name: why for name, why in reasons.items() if why}
+    for task in pending[1:]:
+        reasons[task.name] = f"{pending[0].name} is in the queue"
+    return reasons
 
 
 def _redundancy(snapshot: Snapshot, tasks: GroupTasks, task: Job, *, has_finished: bool) -> str:
     """Return why a group does not need a live task, or "" if it may."""
-    state, group, current = snapshot.state, tasks.group, tasks.current
-    if task.is_held_at_requeue_limit and any(other.added_at > task.added_at for other in tasks.live):
+    state = snapshot.state
+    group = tasks.group
+    has_newer_task = any(other.added_at > task.added_at for other in tasks.live)
+    if task.is_held_at_requeue_limit and has_newer_task:
         return "only an administrator could release it"
-    if state.is_surplus(group) and group.was_removed and tasks.is_replacement(task):
-        return "" if [*state.members] == [group.replica] else "the group was removed while it was submitted"
-    if task is current:
+
+    is_replacement = tasks.is_replacement(task)
+    was_scaled_away = state.is_surplus(group) and group.was_removed
+    if is_replacement and was_scaled_away:
+        is_last_member = list(state.members) == [group.replica]
+        return "" if is_last_member else "the group was removed while it was submitted"
+    if task is tasks.current:
         return ""
 
-    if tasks.is_superseded(task) and (current is not None or task.state == "RUNNING"):
+    if tasks.is_superseded(task) and (tasks.current is not None or task.state == "RUNNING"):
         return "a newer task has taken over"
-    if tasks.is_replacement(task) and (has_finished or has_stopped_for_good(group)):
-        return "the run has finished" if has_finished else "the group has stopped"
-    if current not in tasks.live:
+    if is_replacement and has_finished:
+        return "the run has finished"
+    if is_replacement and has_stopped_for_good(group):
+        return "the group has stopped"
+    return _redundancy_due_to_current_task(tasks, task)
+
+
+def _redundancy_due_to_current_task(tasks: GroupTasks, candidate: Job) -> str:
+    """Return why a group's current task makes ``candidate`` unnecessary, or "" if it does not."""
+    group = tasks.group
+    current = tasks.current
+    if current is None or current not in tasks.live:
         return ""
-    assert current is not None
-    if current.is_held_by_user and current.state != "RUNNING":
-        return f"{current.name} is held" if tasks.is_replacement(task) else ""
-    # The old task may restart the group on a node that is still cut off, so it counts only once it is in the quorum.
-    is_active = group.state in IN_QUORUM or (group.is_running and current.added_at > task.added_at)
-    return f"{current.name} runs the group" if current.state == "RUNNING" and is_active else ""
+
+    if current.state == "RUNNING":
+        # An older task may restart the group on a node that is still cut off, so it counts only in the quorum.
+        runs_in_newer_task = group.is_running and current.added_at > candidate.added_at
+        if group.state in IN_QUORUM or runs_in_newer_task:
+            return f"{current.name} runs the group"
+    elif current.is_held_by_user and tasks.is_replacement(candidate):
+        return f"{current.name} is held"
+    return ""
 
 
 def removal_actions(
@@ -208,11 +232,19 @@ def removal_actions(
     with no task at all. After a requeue, it can restart if it did take over, and is cancelled otherwise.
     """
     group = tasks.group
-    unneeded = [task for task in tasks.live if task.name in redundant]
-    starting = [task for task in unneeded if task.state == "RUNNING" and not tasks.has_launched(task)]
     may_have_launched = snapshot.now - retries.tried_at(group).get("withdraw", 0.0) < EVENT_DELAY_SECONDS
-    stopped = [] if may_have_launched else [task for task in unneeded if task not in starting]
-    for kind, selected in (("withdraw", starting), ("cancel", stopped)):
+    to_withdraw = []
+    to_cancel = []
+    for task in tasks.live:
+        if task.name not in redundant:
+            continue
+        is_starting = task.state == "RUNNING" and not tasks.has_launched(task)
+        if is_starting:
+            to_withdraw.append(task)
+        elif not may_have_launched:
+            to_cancel.append(task)
+
+    for kind, selected in (("withdraw", to_withdraw), ("cancel", to_cancel)):
         if selected:
             why = "; ".join(f"{task.name}: {redundant[task.name]}" for task in selected)
             yield GuardianAction(kind, group.replica, why, tasks=selected)

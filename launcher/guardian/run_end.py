@@ -18,11 +18,11 @@ from launcher.slurm.slurm_records import CLOCK_SKEW_SECONDS, Job
 def leftover_task_actions(groups: Sequence[GroupTasks]) -> Iterator[GuardianAction]:
     """Yield a ``cancel`` for each task of a cancelled run that has nothing to save: it is queued or was fenced."""
     for tasks in groups:
-        leftover = [
-            task
-            for task in tasks.live
-            if task.state in ("PENDING", "COMPLETING") or (tasks.is_superseded(task) and tasks.has_launched(task))
-        ]
+        leftover = []
+        for task in tasks.live:
+            was_fenced = tasks.is_superseded(task) and tasks.has_launched(task)
+            if task.state in ("PENDING", "COMPLETING") or was_fenced:
+                leftover.append(task)
         if leftover:
             why = f"{', '.join(task.name for task in leftover)}: the run was cancelled"
             yield GuardianAction("cancel", tasks.group.replica, why, tasks=leftover)
@@ -36,19 +36,24 @@ def cancelled_array_actions(snapshot: Snapshot, groups: Sequence[GroupTasks]) ->
     """
     array = snapshot.state.manifest.array_job_id
     live = [tasks for tasks in groups if tasks.live]
-    if not live or any(task.array_job_id == array for tasks in live for task in tasks.live):
+    live_arrays = {task.array_job_id for tasks in live for task in tasks.live}
+    if not live or array in live_arrays:
         return
     if not all(tasks.group.replaced_at for tasks in live):  # A user submitted that task.
         return
 
-    originals = [(tasks, task) for tasks in groups if (task := _last_original(snapshot, tasks)) is not None]
+    originals = []
+    for tasks in groups:
+        if task := _last_original(snapshot, tasks):
+            originals.append(task)
+    if any(task.state != "CANCELLED" for task in originals):
+        return
+    if any(snapshot.now - task.state_since <= EVENT_DELAY_SECONDS for task in originals):
+        return  # An event may yet show that `launcher scale` cancelled the task.
+
     requested_at = max(tasks.group.replacement_requested_at for tasks in live)
-    is_cancelled = all(
-        task.state == "CANCELLED"
-        and snapshot.now - task.state_since > EVENT_DELAY_SECONDS  # `launcher scale` may have cancelled the task.
-        for _, task in originals
-    )
-    if is_cancelled and any((time_in(task.end) or 0.0) > requested_at - CLOCK_SKEW_SECONDS for _, task in originals):
+    end_times = [time_in(task.end) or 0.0 for task in originals]
+    if any(ended_at > requested_at - CLOCK_SKEW_SECONDS for ended_at in end_times):
         yield GuardianAction("stop", live[0].group.replica, f"job {array} was cancelled")
 
 
@@ -58,10 +63,13 @@ def _last_original(snapshot: Snapshot, tasks: GroupTasks) -> Job | None:
     That excludes a task that was replaced, one whose group was ever removed by scaling down, and one that ended while
     other tasks of the array continued.
     """
-    group, task = tasks.group, tasks.current
+    group = tasks.group
+    task = tasks.current
     if task is None or task.array_job_id != snapshot.state.manifest.array_job_id:
         return None
-    was_replaced = group.replaced_at > group.latest_attempt.launched_at or (
-        group.replaced_at and not group.latest_attempt.task
-    )
-    return None if was_replaced or group.was_removed or group.latest_attempt.ended_before_array else task
+    attempt = group.latest_attempt
+    # The launch events of earlier versions do not name their task, so any replacement counts for them.
+    was_replaced = group.replaced_at > attempt.launched_at or (group.replaced_at and not attempt.task)
+    if was_replaced or group.was_removed or attempt.ended_before_array:
+        return None
+    return task

@@ -29,6 +29,10 @@ class ActionBatch:
     is_surplus: bool = False
     actions: list[GuardianAction] = field(default_factory=list, compare=False)
 
+    @property
+    def tasks(self) -> list[Job]:
+        return [task for action in self.actions for task in action.tasks]
+
 
 class SlurmActions:
     """Runs the Slurm commands for batches of actions. Each method raises KitError if a command fails."""
@@ -50,7 +54,8 @@ class SlurmActions:
             group = state.groups[action.replica]
             batch = ActionBatch(kind=action.kind)
             is_submission = action.kind in SUBMISSIONS
-            if is_submission or (action.kind == "start_now" and (action.exclude or group.excluded_nodes)):
+            updates_exclusions = action.kind == "start_now" and bool(action.exclude or group.excluded_nodes)
+            if is_submission or updates_exclusions:
                 batch = ActionBatch(
                     kind=action.kind,
                     exclude=tuple(action.exclude),
@@ -67,7 +72,7 @@ class SlurmActions:
 
     def execute(self, state: RunState, batch: ActionBatch) -> None:
         """Perform a batch of actions that change existing tasks."""
-        tasks = [task for action in batch.actions for task in action.tasks]
+        tasks = batch.tasks
         names = [task.name for task in tasks]
         match batch.kind:
             case "start_now":
@@ -85,9 +90,11 @@ class SlurmActions:
             case "move":
                 self._slurm.request_move(names[0])
             case "cancel":
-                if started := [task.name for task in tasks if task.state != "PENDING"]:
+                started = [task.name for task in tasks if task.state != "PENDING"]
+                pending = [task.name for task in tasks if task.state == "PENDING"]
+                if started:
                     self._slurm.cancel(*started)
-                if pending := [task.name for task in tasks if task.state == "PENDING"]:
+                if pending:
                     self._slurm.cancel_if_pending(*pending)
 
     def nodes_to_exclude(self, batch: ActionBatch) -> list[str]:
@@ -96,7 +103,7 @@ class SlurmActions:
         If the tasks' reservation, node list or constraint would leave too few nodes, the guardian excludes only the
         nodes on which these groups are stuck.
         """
-        stuck_on = {first_host(task.node) for action in batch.actions for task in action.tasks if task.node}
+        stuck_on = {first_host(task.node) for task in batch.tasks if task.node}
         required = stuck_on.union(batch.user_excluded or ())
         wanted = required.union(batch.exclude)
         is_allowed = wanted == required or allows_exclusion(self._slurm, batch.actions[0].tasks[0].name, wanted)
