@@ -137,13 +137,14 @@ def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: st
     Raises:
         UsageError: There are several candidates, and ``default`` is not among them.
     """
-    candidates = [
-        folder
-        for folder, address in reusable_lighthouses(outputs)
-        if address.host == socket.gethostname()
-        and host in ("", parse_url(address.url)[0])
-        and not is_known_dead(address)
-    ]
+    candidates = []
+    for folder, address in reusable_lighthouses(outputs):
+        if address.host != socket.gethostname():
+            continue
+        matches_host = host in ("", parse_url(address.url)[0])
+        if matches_host and not is_known_dead(address):
+            candidates.append(folder)
+
     if len(candidates) > 1 and default.path not in [folder.path for folder in candidates]:
         commands = ", ".join(f"`{LAUNCHER} lighthouse down --name {folder.name}`" for folder in candidates)
         raise UsageError(f"{len(candidates)} lighthouses are up on this machine; stop one with {commands}")

@@ -84,8 +84,11 @@ class StatusPoller:
         """The query whose result has not been processed yet."""
         self._task_states: dict[tuple[str, str], float] = {}
         """The name and state of each listed task, mapped to the time at which it was first seen in that state."""
-        self._queried_at = self._activity_at = self._confirmed_at = -math.inf
-        """Times of the latest query, the latest of `FAST_POLL_EVENTS`, and the latest uncached response."""
+        self._queried_at = -math.inf
+        self._activity_at = -math.inf
+        """Time of the latest of `FAST_POLL_EVENTS`."""
+        self._confirmed_at = -math.inf
+        """Time of the latest uncached response, even if it was an error."""
         self._needs_fresh_status = True
         """Whether the next query must bypass the cache."""
         self._lighthouse_silent_since = math.inf
@@ -114,26 +117,36 @@ class StatusPoller:
         now = time.time()
         has_activity = now - self._activity_at < FAST_POLL_WINDOW_SECONDS
         interval = min(FAST_POLL_INTERVAL_SECONDS, self._interval) if has_activity else self._interval
-        if wait or (self._pending_query is None and (self._needs_fresh_status or now >= self._queried_at + interval)):
-            is_lost = any(group.state is GroupState.LOST for group in state.groups.values())
-            is_silent = silence_timeout() < now - state.last_event < NODE_LOSS_WINDOW_SECONDS
-            max_age = interval if has_activity or is_lost or is_silent else IDLE_CACHE_SECONDS
+        is_due = self._needs_fresh_status or now >= self._queried_at + interval
+        if wait or (is_due and self._pending_query is None):
             may_act = has_activity and self._may_act
-            self._pending_query = self._executor.submit(
-                self._query_status, 0.0 if wait or may_act or self._needs_fresh_status else max_age
-            )
-            self._queried_at, self._needs_fresh_status = now, False
+            if wait or may_act or self._needs_fresh_status:
+                max_age = 0.0
+            elif has_activity or _may_have_lost_node(state, now, silence_timeout()):
+                max_age = interval
+            else:
+                max_age = IDLE_CACHE_SECONDS
+            self._pending_query = self._executor.submit(self._query_status, max_age)
+            self._queried_at = now
+            self._needs_fresh_status = False
+        return self._collect_result(wait=wait, resumed_at=resumed_at)
+
+    def _collect_result(self, *, wait: bool, resumed_at: float) -> ClusterStatus | None:
+        """Store and return the result of the pending query, or return None if there is none yet."""
         if self._pending_query is None or not (wait or self._pending_query.done()):
             return None
-
-        status = self.status = self._with_state_times(self._pending_query.result())
+        status = self._with_state_times(self._pending_query.result())
+        self.status = status
         self._pending_query = None
+
         is_uncached = status.queried_at > self._queried_at - 0.001  # The query time is rounded to milliseconds.
         if is_uncached and (wait or resumed_at <= self._queried_at):
             self._confirmed_at = time.time()
-        self._lighthouse_silent_since = (
-            min(self._lighthouse_silent_since, self._queried_at) if status.lighthouse_error else math.inf
-        )
+
+        if status.lighthouse_error:
+            self._lighthouse_silent_since = min(self._lighthouse_silent_since, self._queried_at)
+        else:
+            self._lighthouse_silent_since = math.inf
         self.is_lighthouse_down = self._queried_at - self._lighthouse_silent_since > LIGHTHOUSE_TIMEOUT_SECONDS
         return status
 
@@ -156,3 +169,9 @@ class StatusPoller:
         """Return True if the status was fresh at time ``t``, or else make the next query bypass the cache."""
         self._needs_fresh_status = t - self._confirmed_at > FAST_POLL_INTERVAL_SECONDS
         return not self._needs_fresh_status
+
+
+def _may_have_lost_node(state: RunState, now: float, silence_timeout: float) -> bool:
+    has_lost_group = any(group.state is GroupState.LOST for group in state.groups.values())
+    is_silent = silence_timeout < now - state.last_event < NODE_LOSS_WINDOW_SECONDS
+    return has_lost_group or is_silent

@@ -51,6 +51,10 @@ def render_html(history: RunHistory) -> str:
         for incident in group_incidents
     ]
     incidents = _incidents_to_show(state)
+    open_incidents = []
+    if not state.finished:
+        open_incidents = [each for each in incidents if each.recovered_at is None]
+    activities = {span.activity for lane in history.lanes.values() for span in lane}
     now = datetime.datetime.fromtimestamp(history.end).astimezone()
 
     return _load_template().render(
@@ -61,8 +65,8 @@ def render_html(history: RunHistory) -> str:
         services=service_phrases(history.snapshot),
         speed=describe_speed(history.snapshot),
         time_split=state.time_split(history.end),
-        open_incidents=[] if state.finished else [each for each in incidents if each.recovered_at is None],
-        activities={span.activity for lane in history.lanes.values() for span in lane},
+        open_incidents=open_incidents,
+        activities=activities,
         failures=run_metrics.failure_metrics(state, history.end),
         training=run_metrics.training_metrics(state, is_halted=history.snapshot.is_halted),
         fingerprint=state.weights.latest_fingerprint(),
@@ -174,14 +178,13 @@ def _restart_began_at(incident: Incident) -> float:
 
 def _restart_phases(state: RunState) -> list[dict[str, float]]:
     """Return the seconds spent in each startup phase, for each recovery that was timed."""
-    return [
-        {
-            "waiting for the restart": max(0.0, incident.started_at - _restart_began_at(incident)),
-            **incident.startup_phases,
-        }
-        for incident in state.incidents
-        if incident.started_at is not None and incident.recovered_at is not None and incident.startup_phases
-    ]
+    restarts = []
+    for incident in state.incidents:
+        if incident.started_at is None or incident.recovered_at is None or not incident.startup_phases:
+            continue
+        waited = max(0.0, incident.started_at - _restart_began_at(incident))
+        restarts.append({"waiting for the restart": waited, **incident.startup_phases})
+    return restarts
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:

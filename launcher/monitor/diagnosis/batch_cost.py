@@ -14,15 +14,21 @@ LONG_ABSENCE_SECONDS = 1800.0
 
 def describe_fixed_batch_cost(state: RunState, now: float) -> str:
     """Return a warning if groups have long been missing and an elastic batch would be clearly faster, or else ""."""
-    manifest, groups, target = state.manifest, len(state.members), state.target_group_count
+    if state.cancelled or state.reached_last_step:
+        return ""
+    manifest = state.manifest
+    groups = len(state.members)
+    target = state.target_group_count
     is_fixed = manifest.can_grow and manifest.micro_batches and manifest.batch_schedule == FIXED
-    if not (is_fixed and 0 < groups < target and state.quorum_since) or state.cancelled or state.reached_last_step:
+    has_missing_groups = 0 < groups < target
+    if not (is_fixed and has_missing_groups and state.quorum_since):
         return ""
 
     incidents = (state.unresolved_incident(replica) for replica in range(target) if replica not in state.members)
     seconds = now - min([state.quorum_since, *(incident.opened_at for incident in incidents if incident)])
     batch = Batch.from_plan(manifest)
-    fixed, elastic = batch.rounds(target) / batch.rounds(groups), batch.elastic_throughput(groups, target)
+    fixed = batch.rounds(target) / batch.rounds(groups)
+    elastic = batch.elastic_throughput(groups, target)
     if seconds < LONG_ABSENCE_SECONDS or elastic < MIN_SUGGESTED_GAIN * fixed:
         return ""
     resume = f"{LAUNCHER} submit --resume {manifest.run} --batch-schedule elastic"
@@ -44,7 +50,10 @@ def describe_batch_problem(state: RunState, *, can_scale: bool = False) -> str:
     if not manifest.micro_batches or not groups or state.finished:
         return ""
     batch = Batch.from_plan(manifest)
-    text, enough = describe_idle_gpus(batch, groups), batch.fewest_groups(groups)
-    if text and can_scale and enough < state.target_group_count and batch.fits(enough):
+    text = describe_idle_gpus(batch, groups)
+    if not (text and can_scale):
+        return text
+    enough = batch.fewest_groups(groups)
+    if enough < state.target_group_count and batch.fits(enough):
         text += f". To release the idle GPUs of this run, use `{LAUNCHER} scale {manifest.run} --replicas {enough}`"
     return text

@@ -85,7 +85,8 @@ def losses_by_node(state: RunState, now: float) -> Counter[str]:
     last_counted: dict[str, Incident] = {}
     recent = [incident for incident in state.incidents if now - incident.first_symptom_at < BAD_NODE_WINDOW_SECONDS]
     for incident in sorted(recent, key=lambda incident: incident.first_symptom_at):
-        if not incident.host or incident.is_drill or incident.cause in NON_NODE_CAUSES or incident.is_stall:
+        is_node_suspect = not (incident.is_drill or incident.cause in NON_NODE_CAUSES or incident.is_stall)
+        if not (incident.host and is_node_suspect):
             continue
 
         if previous := last_counted.get(incident.host):
@@ -108,38 +109,32 @@ def count_spare_nodes(snapshot: Snapshot) -> int:
     state = snapshot.state
     # Surplus groups, which only use idle nodes, may be in another partition.
     regular_groups = [group for group in state.groups.values() if not state.is_surplus(group)]
-    used = [
-        snapshot.slurm.nodes[name] for group in regular_groups for name in group.nodes if name in snapshot.slurm.nodes
-    ]
+    used = [node for group in regular_groups for node in snapshot.nodes_of(group)]
     gpus = min((node.gpus for node in used), default=0)
     groups_per_node = max(1, gpus) if state.manifest.method == "ddp" else 1
     nodes_per_group = max([state.manifest.min_nodes, *(group.required_nodes for group in regular_groups)])
     needed = math.ceil(state.size * nodes_per_group / groups_per_node)
-    is_reserved = any(job.uses_reservation for job in snapshot.slurm.jobs)
-    return max(0, len(equivalent_nodes(used, snapshot.slurm.nodes.values(), is_reserved=is_reserved)) - needed)
+    usable = equivalent_nodes(used, snapshot.slurm.nodes.values(), is_reserved=snapshot.uses_reservation)
+    return max(0, len(usable) - needed)
 
 
 def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved: bool) -> list[Node]:
-    """Return those of ``nodes`` that could host a run that now uses the nodes in ``used``.
-
-    A node qualifies if it is up, is in the same partition, and has the same GPU type and enough GPUs. A run in a
-    reservation (``is_reserved``) can move only to reserved nodes, and any other run only to unreserved nodes. The nodes
-    in ``used`` can qualify too, regardless of their reservation.
-
-    The partition is the smallest one that contains all of ``used``. The result is empty if there is none, or if
-    ``used`` is empty.
-    """
-    gpus = min((node.gpus for node in used), default=0)
+    """Return those of ``nodes`` that could host a run that now uses the nodes in ``used``."""
+    if not used:
+        return []
+    gpus = min(node.gpus for node in used)
     gpu_types = {node.gpu_types for node in used}
     used_names = {node.name for node in used}
-    usable = [
-        node
-        for node in nodes
-        if node.is_up
-        and node.gpus >= gpus
-        and node.gpu_types in gpu_types
-        and (node.name in used_names or node.state.startswith("resv") == is_reserved)
-    ]
+    usable = []
+    for node in nodes:
+        has_suitable_gpus = node.gpus >= gpus and node.gpu_types in gpu_types
+        # A run in a reservation can move only to reserved nodes, and any other run only to unreserved nodes.
+        is_allowed = node.name in used_names or node.state.startswith("resv") == is_reserved
+        if node.is_up and has_suitable_gpus and is_allowed:
+            usable.append(node)
+
     # Infer the partition as the one that contains all used nodes. If several do, assume the smallest.
-    partitions = set.intersection(*(set(node.partitions) for node in used)) if used else set()
-    return min(([node for node in usable if each in node.partitions] for each in partitions), key=len, default=[])
+    usable_by_partition = []
+    for partition in set.intersection(*(set(node.partitions) for node in used)):
+        usable_by_partition.append([node for node in usable if partition in node.partitions])
+    return min(usable_by_partition, key=len, default=[])

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from launcher.monitor.diagnosis.pending_tasks import is_waiting_for_nodes
+from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
+from launcher.slurm.slurm_records import Job, Node
 
 
 class NodeShortage(NamedTuple):
@@ -16,30 +18,65 @@ class NodeShortage(NamedTuple):
     """Whether the groups can also start once other jobs release their nodes."""
 
 
+class _Task(NamedTuple):
+    job: Job
+    group: GroupStatus
+
+
 def find_node_shortage(snapshot: Snapshot) -> NodeShortage | None:
     """Return the shortage if pending groups have no free node, and resuming a down or drained node would help."""
-    state, nodes = snapshot.state, snapshot.slurm.nodes
-    tasks = [(job, state.group(job.task)) for job in snapshot.slurm.jobs if job.task is not None]
-    pending = [(job, g) for job, g in tasks if job.state == "PENDING" and not (job.is_held or state.is_surplus(g))]
+    state = snapshot.state
+    tasks = [_Task(job, state.group(job.task)) for job in snapshot.slurm.jobs if job.task is not None]
+    pending = [task for task in tasks if _should_start(snapshot, task)]
     if not pending or state.cancelled or state.reached_last_step:
         return None
 
-    used = [nodes[name] for _, group in tasks for name in group.nodes if name in nodes]
-    partitions = {partition for node in used for partition in node.partitions}
-    candidates = [node for node in nodes.values() if partitions.intersection(node.partitions)]
-    occupied = {name for job, group in tasks if job.state == "RUNNING" for name in group.nodes}
-    others = [node for node in candidates if node.is_up and node.name not in occupied]
-    has_other_nodes = len(others) >= max(1, state.manifest.min_nodes)
+    nodes = _nodes_in_partitions(snapshot, tasks)
+    has_other_nodes = _count_other_nodes(nodes, tasks) >= max(1, state.manifest.min_nodes)
+    waiting = _groups_without_free_node(pending, nodes, has_other_nodes=has_other_nodes)
 
-    # During the requeue delay, Slurm's reason does not show whether a node is free.
-    is_full = not has_other_nodes and not any(node.state.startswith("mix") for node in candidates)
-    waiting = [g for job, g in pending if is_waiting_for_nodes(job.reason) or (is_full and job.reason == "BeginTime")]
-    broken = [node.name for node in candidates if node.is_drained or node.state.startswith("down")]
-    lost = [name for name in broken if any(name in group.nodes for group in waiting)]
-    to_resume = lost or ([] if has_other_nodes else broken[: len(waiting) * state.manifest.nodes_per_group])
+    out_of_service = [node.name for node in nodes if node.is_drained or node.state.startswith("down")]
+    previous_nodes = {name for group in waiting for name in group.nodes}
+    to_resume = [name for name in out_of_service if name in previous_nodes]
+    if not to_resume and not has_other_nodes:
+        to_resume = out_of_service[: len(waiting) * state.manifest.nodes_per_group]
     if not to_resume:
         return None
+    return _describe_shortage(waiting, to_resume, has_other_nodes=has_other_nodes)
 
+
+def _should_start(snapshot: Snapshot, task: _Task) -> bool:
+    is_expected_to_wait = task.job.is_held or snapshot.state.is_surplus(task.group)
+    return task.job.state == "PENDING" and not is_expected_to_wait
+
+
+def _nodes_in_partitions(snapshot: Snapshot, tasks: list[_Task]) -> list[Node]:
+    """Return the nodes that share a partition with a node on which the run's groups last ran."""
+    used = [node for task in tasks for node in snapshot.nodes_of(task.group)]
+    partitions = {partition for node in used for partition in node.partitions}
+    return [node for node in snapshot.slurm.nodes.values() if partitions.intersection(node.partitions)]
+
+
+def _count_other_nodes(nodes: list[Node], tasks: list[_Task]) -> int:
+    """Count the working nodes that the run does not occupy."""
+    running = [group for job, group in tasks if job.state == "RUNNING"]
+    occupied = {name for group in running for name in group.nodes}
+    return sum(node.is_up and node.name not in occupied for node in nodes)
+
+
+def _groups_without_free_node(pending: list[_Task], nodes: list[Node], *, has_other_nodes: bool) -> list[GroupStatus]:
+    has_partly_free_node = any(node.state.startswith("mix") for node in nodes)
+    is_full = not has_other_nodes and not has_partly_free_node
+    waiting = []
+    for job, group in pending:
+        # During the requeue delay, Slurm's reason does not show whether a node is free.
+        will_find_no_node = is_full and job.reason == "BeginTime"
+        if is_waiting_for_nodes(job.reason) or will_find_no_node:
+            waiting.append(group)
+    return waiting
+
+
+def _describe_shortage(waiting: list[GroupStatus], to_resume: list[str], *, has_other_nodes: bool) -> NodeShortage:
     who = waiting[0].name if len(waiting) == 1 else f"{len(waiting)} replica groups"
     names = ",".join(to_resume)
     action = "Wait for another job to end, or resume" if has_other_nodes else "Resume"

@@ -28,6 +28,7 @@ STATE_STYLES = {
     GroupState.STALLED: "bold red",
     GroupState.LOST: "bold red",
 }
+_NODE_COLUMN = 3
 _QUEUED = (GroupState.PENDING, GroupState.REQUEUED)
 
 
@@ -48,11 +49,15 @@ def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text
     cells = [["replica", "state", "since", "node", "attempt", snapshot.state.step_unit]]
     cells += [_format_cells(snapshot, row) for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    widths[3] = max(len("node"), min(widths[3], width - sum(widths) + widths[3] - 2 * (len(widths) - 1)))
+    other_columns = sum(widths) - widths[_NODE_COLUMN]
+    gaps = 2 * (len(widths) - 1)
+    widths[_NODE_COLUMN] = max(len("node"), min(widths[_NODE_COLUMN], width - other_columns - gaps))
 
     def align(values: Sequence[str]) -> str:
         padded = [_shorten_name(value, size).ljust(size) for value, size in zip(values, widths, strict=True)]
-        return "  ".join(padded[snapshot.state.manifest.is_plain_command :])
+        if snapshot.state.manifest.is_plain_command:
+            del padded[0]  # It has no replica groups to number.
+        return "  ".join(padded)
 
     lines = [Text(align(cells[0]), style="dim")]
     for index, row in enumerate(rows):
@@ -63,7 +68,9 @@ def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text
             line.append(f"  {row.detail}")
         else:
             block += [Text(f"  {text}") for text in wrap_text(row.detail, width - 2, MAX_DETAIL_LINES)]
-        if index and len(lines) + len(block) + (index + 1 < len(rows)) > height:
+        footer_lines = 1 if index + 1 < len(rows) else 0
+        fits = len(lines) + len(block) + footer_lines <= height
+        if index > 0 and not fits:
             rest = Counter(each.state.value for each in rows[index:] for _ in each.groups)
             return [*lines, Text("… and " + ", ".join(f"{count} {name}" for name, count in rest.items()))]
         lines += block
@@ -101,22 +108,25 @@ def _describe(snapshot: Snapshot, group: GroupStatus, state: GroupState, job: Jo
 
 def _format_cells(snapshot: Snapshot, row: _Row) -> list[str]:
     """Return a row's group numbers, state, time in that state, nodes, attempt and step."""
-    first = row.groups[0]
-    since = max(
-        group.since if row.state is group.state else group.latest_attempt.last_commit or group.since
-        for group in row.groups
-    )
+    since = max(_shown_since(group, row.state) for group in row.groups)
     has_duration = since and row.state is not GroupState.DONE and not snapshot.has_ended
-    is_single = len(row.groups) == 1
-    nodes = sanitize_text(first.nodes_label) if is_single else f"({len(row.groups)} groups)"
-    return [
-        _format_numbers([group.replica for group in row.groups]),
-        row.state.value,
-        format_duration(snapshot.observed_at - since) if has_duration else "",
-        "-" if is_single and row.state in _QUEUED else nodes,
-        str(first.attempts) if is_single else "",
-        str(max(map(snapshot.state.reported_step, row.groups))),
-    ]
+    duration = format_duration(snapshot.observed_at - since) if has_duration else ""
+    if len(row.groups) == 1:
+        nodes = "-" if row.state in _QUEUED else sanitize_text(row.groups[0].nodes_label)
+        attempts = str(row.groups[0].attempts)
+    else:
+        nodes = f"({len(row.groups)} groups)"
+        attempts = ""
+    numbers = _format_numbers([group.replica for group in row.groups])
+    step = max(map(snapshot.state.reported_step, row.groups))
+    return [numbers, row.state.value, duration, nodes, attempts, str(step)]
+
+
+def _shown_since(group: GroupStatus, shown_state: GroupState) -> float:
+    """Return when a group entered the state that is shown. No event marks a state that is inferred from silence."""
+    if shown_state is group.state:
+        return group.since
+    return group.latest_attempt.last_commit or group.since
 
 
 def _format_numbers(numbers: Sequence[int]) -> str:

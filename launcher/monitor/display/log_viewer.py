@@ -32,19 +32,22 @@ def select_logs(
     if replica is not None and replica not in state.groups:
         raise UsageError(f"{run.name} has no replica {replica}; specify --replica 0 to {max(state.groups, default=0)}")
 
+    selects_rank_log = rank is not None or attempt is not None
     if replica is None and (failure := find_latest_failure(run, state)):
         replica = failure.replica
         note(f"the latest failure was in {state.groups[replica].name}")
-        if failure.path and rank is None and attempt is None and not follow:
+        if failure.path and not selects_rank_log and not follow:
             return [failure.path]
-    if rank is None and attempt is None:
+    if not selects_rank_log:
         return _group_logs(run, replica or 0)
     return [find_rank_log(run, state, replica or 0, rank or 0, attempt)]
 
 
 def _group_logs(run: RunDir, replica: int) -> list[Path]:
     """Return a group's existing stdout and stderr logs, or raise UsageError if it has none."""
-    if paths := [path for stream in ("out", "err") if os.path.isfile(path := run.log(replica, stream))]:
+    logs = [run.log(replica, "out"), run.log(replica, "err")]
+    paths = [path for path in logs if os.path.isfile(path)]
+    if paths:
         return paths
     raise UsageError(f"replica {replica} has no log in {run.path}; it may not have started yet")
 
@@ -69,7 +72,8 @@ def print_logs(run: RunDir, paths: Sequence[Path], lines: int, *, follow: bool, 
         for path in paths:
             new_lines, offsets[path] = _read_new_lines(path, offsets[path])
             if new_lines and path != shown:
-                note(f"==> {os.path.relpath(shown := path)} <==")
+                note(f"==> {os.path.relpath(path)} <==")
+                shown = path
             for line in new_lines:
                 echo(printable(line))
 

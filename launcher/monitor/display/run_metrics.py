@@ -26,56 +26,71 @@ from launcher.monitor.state.snapshot import Snapshot
 
 
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
-    """Return the metrics that show what failures have cost the run, with None for unknown values.
-
-    They are the detection and recovery times, lost steps, participation, efficiency and goodput. The times are medians
-    over the unplanned losses of replica groups. Participation and goodput are measured up to the latest event, or up to
-    ``now`` if it is given and the run is unfinished.
-    """
-    lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
-    # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
-    detect = [
-        max(0.0, incident.detected_at - incident.first_symptom_at)
-        for incident in lost
-        if incident.detected_at is not None and "first_sign" not in state.unknown_fields(incident)
-    ]
-    recover = [
-        incident.recovered_at - incident.first_symptom_at
-        for incident in lost
-        if incident.recovered_at and incident.is_recovery_time_exact and not incident.is_removed
-    ]
-
+    """Return the metrics that show what failures have cost the run until ``now``, by default its latest event."""
     end = state.last_event if now is None or state.finished else now
     present, wanted = state.participation_seconds(end)
     participation = present / wanted if wanted else None
 
-    committed = sum(group.commits for group in state.groups.values())
-    failed = sum(group.failed_commits for group in state.groups.values())
+    steps_lost = None
+    step_efficiency = None
     has_failure_data = not any("steps_lost" in state.unknown_fields(incident) for incident in state.incidents)
-    # Without torchft, a repeated step was already counted as committed the first time.
-    repeated = 0 if state.manifest.uses_torchft else state.steps_repeated
-    efficiency = (
-        max(0, committed - repeated) / (committed + failed) if committed + failed and has_failure_data else None
-    )
+    if has_failure_data:
+        steps_lost = float(state.steps_repeated)
+        step_efficiency = _step_efficiency(state)
+
+    training_efficiency = None
+    if participation is not None and step_efficiency is not None:
+        training_efficiency = participation * step_efficiency
 
     return {
-        "time_to_detect_s": statistics.median(detect) if detect else None,
-        "time_to_recover_s": statistics.median(recover) if recover else None,
-        "steps_lost": float(state.steps_repeated) if has_failure_data else None,
+        **_recovery_time_metrics(state),
+        "steps_lost": steps_lost,
         "participation": participation,
-        "step_efficiency": efficiency,
-        "training_efficiency": None if participation is None or efficiency is None else participation * efficiency,
+        "step_efficiency": step_efficiency,
+        "training_efficiency": training_efficiency,
         **_goodput_metrics(state, end),
     }
 
 
+def _recovery_time_metrics(state: RunState) -> dict[str, float | None]:
+    """Return the median times to detect the unplanned loss of a replica group, and to recover from it."""
+    detect = []
+    recover = []
+    for incident in state.incidents:
+        if incident.replica is None or incident.is_planned:
+            continue
+        if incident.detected_at is not None and "first_sign" not in state.unknown_fields(incident):
+            # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
+            detect.append(max(0.0, incident.detected_at - incident.first_symptom_at))
+        if incident.recovered_at and incident.is_recovery_time_exact and not incident.is_removed:
+            recover.append(incident.recovered_at - incident.first_symptom_at)
+    return {
+        "time_to_detect_s": statistics.median(detect) if detect else None,
+        "time_to_recover_s": statistics.median(recover) if recover else None,
+    }
+
+
+def _step_efficiency(state: RunState) -> float | None:
+    """Return the fraction of the attempted steps that were committed."""
+    committed = sum(group.commits for group in state.groups.values())
+    attempted = committed + sum(group.failed_commits for group in state.groups.values())
+    if not attempted:
+        return None
+    # Without torchft, a repeated step was already counted as committed the first time.
+    repeated = 0 if state.manifest.uses_torchft else state.steps_repeated
+    return max(0, committed - repeated) / attempted
+
+
 def _goodput_metrics(state: RunState, now: float) -> dict[str, float | None]:
     """Return the goodput, and the useful and lost seconds that add up to the time since the first launch."""
+    losses = {f"lost_to_{loss.value}_s": loss for loss in TimeLoss}
     split = state.time_split(now)
+    if split is None:
+        return dict.fromkeys(["goodput", "useful_s", *losses])
     return {
-        "goodput": split.goodput if split else None,
-        "useful_s": split.useful if split else None,
-        **{f"lost_to_{loss.value}_s": split.lost[loss] if split else None for loss in TimeLoss},
+        "goodput": split.goodput,
+        "useful_s": split.useful,
+        **{name: split.lost[loss] for name, loss in losses.items()},
     }
 
 
@@ -97,58 +112,71 @@ def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | Non
 
 def speed_metrics(state: RunState, now: float, *, is_halted: bool) -> dict[str, float | None]:
     """Return the speed of the latest steps, which a halted or finished run lacks, and that of the healthy run."""
-    current = None if is_halted or state.finished else state.goodput.current_speed(now, state.quorum_since or 0.0)
+    current = None
+    if not is_halted and not state.finished:
+        current = state.goodput.current_speed(now, state.quorum_since or 0.0)
     step_seconds = state.goodput.normal_step_seconds(max(state.size, len(state.members)))
     return {"current_steps_per_second": current, "normal_steps_per_second": 1 / step_seconds if step_seconds else None}
 
 
 def service_states(snapshot: Snapshot) -> dict[str, str | None]:
     """Return the status of the guardian and the lighthouse, or None for one that is not in use or was not checked."""
-    status, uses_torchft = snapshot.slurm, snapshot.state.manifest.uses_torchft
-    if not status.queried_at or snapshot.state.finished or not (snapshot.has_active_tasks or status.problem):
+    status = snapshot.slurm
+    may_be_active = snapshot.has_active_tasks or bool(status.problem)
+    if not status.queried_at or snapshot.state.finished or not may_be_active:
         return {"guardian": None, "lighthouse": None}
+
     guardian = {True: "running", False: "not running", None: "unknown"}[status.has_guardian]
-    return {
-        "guardian": guardian if uses_torchft or status.has_guardian else None,
-        "lighthouse": ("down" if status.lighthouse_error else "up") if uses_torchft else None,
-    }
+    if not snapshot.state.manifest.uses_torchft:  # Its guardian is optional.
+        return {"guardian": guardian if status.has_guardian else None, "lighthouse": None}
+    return {"guardian": guardian, "lighthouse": "down" if status.lighthouse_error else "up"}
 
 
 def training_metrics(state: RunState, *, is_halted: bool = False) -> dict[str, Any]:
-    """Return the run's losses, tokens, speed, MFU and time left by name, with None for unknown values.
-
-    MFU and step times are means over the current quorum's members. A finished or cancelled run has None as its time
-    left. A halted run has no speed, MFU or step time either.
-    """
+    """Return the run's losses, tokens and speed. A halted run has no speed, because its averages are out of date."""
     progress = state.progress
-    members = [group for replica, group in state.groups.items() if replica in state.members and not is_halted]
-    mfu_values = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
+    loss = progress.loss[1] if progress.loss else None
+    validation = [
+        {"dataset": name, "step": step, "loss": value} for name, (step, value) in sorted(progress.validation.items())
+    ]
 
-    speed = None if is_halted else progress.steps_per_second
+    members = []
+    speed = None
+    if not is_halted:
+        members = [group for replica, group in state.groups.items() if replica in state.members]
+        speed = progress.steps_per_second
+    mfu_values = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
+    mfu = statistics.mean(mfu_values) if mfu_values else None
+
     tokens_per_second = None
+    steps_per_second = None
     seconds_left = None
     if speed:
         tokens = state.manifest.sync_every * state.manifest.tokens_per_step * state.batch_fraction(progress.step_times)
         tokens_per_second = round(speed * tokens, 1) or None
-        steps_left = max(0, (state.last_step or 0) - state.step)
-        if steps_left and not state.finished and not state.cancelled:
-            # The average lags behind a slowdown or the loss of a group.
-            current = state.goodput.current_speed(0.0, state.quorum_since or 0.0)
-            seconds_left = round(steps_left / (current or speed), 1)
+        steps_per_second = round(speed, 4)
+        seconds_left = _seconds_left(state, speed)
 
     return {
-        "loss": progress.loss[1] if progress.loss else None,
-        "validation": [
-            {"dataset": name, "step": at, "loss": loss} for name, (at, loss) in sorted(progress.validation.items())
-        ],
+        "loss": loss,
+        "validation": validation,
         "tokens": state.tokens or None,
         "epochs": {name: round(times, 4) for name, times in state.epochs.items()},
         "tokens_per_second": tokens_per_second,
-        "steps_per_second": round(speed, 4) if speed else None,
-        "mfu": statistics.mean(mfu_values) if mfu_values else None,
+        "steps_per_second": steps_per_second,
+        "mfu": mfu,
         "step_seconds": step_time_breakdown(members),
         "seconds_left": seconds_left,
     }
+
+
+def _seconds_left(state: RunState, average_speed: float) -> float | None:
+    steps_left = (state.last_step or 0) - state.step
+    if steps_left <= 0 or state.finished or state.cancelled:
+        return None
+    # The average lags behind a slowdown or the loss of a group.
+    current_speed = state.goodput.current_speed(0.0, state.quorum_since or 0.0)
+    return round(steps_left / (current_speed or average_speed), 1)
 
 
 # -- Machine-readable output -----------------------------------------------------------------
@@ -159,39 +187,48 @@ def run_to_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, An
 
     Its keys are a public interface.
     """
-    state, now, is_halted = snapshot.state, snapshot.now, snapshot.is_halted
+    state = snapshot.state
+    is_halted = snapshot.is_halted
     verdict = judge(snapshot, findings)
-    states = snapshot.reported_states()
-    checkpoint = state.latest_checkpoint
-    speeds = {name: value and round(value, 4) for name, value in speed_metrics(state, now, is_halted=is_halted).items()}
+    speeds = _round_metrics(speed_metrics(state, snapshot.now, is_halted=is_halted))
     fingerprint, fingerprint_step = state.weights.latest_fingerprint() or (None, None)
+    checkpoint = None
+    if saved := state.latest_checkpoint:
+        checkpoint = {"step": saved.step, "time": format_iso_time(saved.t)}
+
+    states = snapshot.reported_states()
+    replicas = [
+        _group_to_json(group, states[replica], state.reported_step(group))
+        for replica, group in sorted(state.groups.items())
+    ]
+    incidents = [_incident_to_json(state, incident) for incident in state.incidents]
+    problems = [
+        {"kind": each.kind, "severity": each.severity, "replica": each.replica, "message": each.message}
+        for each in findings
+    ]
     data = {
         "verdict": verdict.health.value,
         "verdict_reason": verdict.reason or None,
         **service_states(snapshot),
         "lighthouse_host": snapshot.slurm.lighthouse_host or None,
-        "checkpoint": checkpoint and {"step": checkpoint.step, "time": format_iso_time(checkpoint.t)},
+        "checkpoint": checkpoint,
         "quorum_id": state.quorum_id,
         "step": state.step,
         "training": training_metrics(state, is_halted=is_halted) | speeds,
         "fingerprint": fingerprint,
         "fingerprint_step": fingerprint_step,
         "batch_schedule": str(state.batch_schedule) or None,
-        "replicas": [
-            _group_to_json(group, states[replica], state.reported_step(group))
-            for replica, group in sorted(state.groups.items())
-        ],
-        "failures": {
-            name: value if value is None else round(value, 4) for name, value in failure_metrics(state, now).items()
-        },
-        "incidents": [_incident_to_json(state, incident) for incident in state.incidents],
-        "findings": [
-            {"kind": each.kind, "severity": each.severity, "replica": each.replica, "message": each.message}
-            for each in findings
-        ],
+        "replicas": replicas,
+        "failures": _round_metrics(failure_metrics(state, snapshot.now)),
+        "incidents": incidents,
+        "findings": problems,
     }
     # JSON cannot represent NaN or infinity, which a loss can be, so replace them with None.
     return cast("dict[str, Any]", json.loads(json.dumps(data), parse_constant=lambda name: None))
+
+
+def _round_metrics(metrics: dict[str, float | None]) -> dict[str, float | None]:
+    return {name: None if value is None else round(value, 4) for name, value in metrics.items()}
 
 
 def _group_to_json(group: GroupStatus, state: GroupState, step: int) -> dict[str, Any]:
@@ -272,9 +309,10 @@ def _dataset_metric_names(datasets: Iterable[str]) -> dict[str, str]:
     """
     short = {name: re.sub(r"\W+", "_", name, flags=re.ASCII).strip("_").lower() for name in datasets}
     taken = Counter(short.values())
-    return {
-        name: metric
-        if metric and taken[metric] == 1
-        else re.sub(r"[^a-z0-9]", lambda match: f"_{ord(match[0]):x}", name)
-        for name, metric in short.items()
-    }
+    suffixes = {}
+    for name, suffix in short.items():
+        if suffix and taken[suffix] == 1:
+            suffixes[name] = suffix
+        else:
+            suffixes[name] = re.sub(r"[^a-z0-9]", lambda match: f"_{ord(match[0]):x}", name)
+    return suffixes

@@ -111,7 +111,9 @@ class EventSource:
         """
         self.read_errors.clear()
         self._discover_files()
-        logs = self._logs if training is None or final else [log for log in self._logs if _is_due(log, training)]
+        logs = self._logs
+        if training is not None and not final:
+            logs = [log for log in logs if _is_due(log, training)]
         yield from heapq.merge(*(log.events(self.read_errors) for log in logs), key=attrgetter("t"))
         self._validate_files()
         if final:

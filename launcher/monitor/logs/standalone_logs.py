@@ -47,13 +47,7 @@ class StandaloneLogSource(EventSource):
         first_blocks = {path: _read_first_block(path) for path in filter(None, (lighthouse, *others))}
         self._is_torchft_log = any(not block or _TORCHFT_MARKER.search(block) for block in first_blocks.values())
 
-        lighthouse_logs = [path for path, block in first_blocks.items() if _LIGHTHOUSE_MARKER.search(block)]
-        if lighthouse and not lighthouse_logs and not _TRAINER_MARKER.search(first_blocks[lighthouse]):
-            lighthouse_logs = [lighthouse]  # It has no recognizable content yet, so trust the argument.
-        group_logs = [
-            path for path in first_blocks if path not in lighthouse_logs or _TRAINER_MARKER.search(first_blocks[path])
-        ]
-
+        lighthouse_logs, group_logs = _classify_logs(first_blocks, lighthouse)
         text_logs = [path for path in group_logs if not is_event_log(path)]
         self._has_events = len(text_logs) < len(group_logs)
         patterns = EXTERNAL_PATTERNS if self._has_events else EXTERNAL_PATTERNS | TRAINING_PATTERNS
@@ -93,6 +87,17 @@ class StandaloneLogSource(EventSource):
             self.read_errors |= dict.fromkeys(silent, "the file contains no torchft output")
         elif not self._has_events:  # Alongside event files, text logs are not expected to contain events.
             self.logs_without_events = sorted(path for path in silent if not path.endswith(".err"))
+
+
+def _classify_logs(first_blocks: Mapping[Path, bytes], lighthouse: Path | None) -> tuple[list[Path], list[Path]]:
+    """Return the lighthouse's logs and the replica groups' logs. A file with both kinds of output is in both lists."""
+    with_trainer_output = {path for path, block in first_blocks.items() if _TRAINER_MARKER.search(block)}
+    lighthouse_logs = [path for path, block in first_blocks.items() if _LIGHTHOUSE_MARKER.search(block)]
+    if lighthouse and not lighthouse_logs and lighthouse not in with_trainer_output:
+        lighthouse_logs = [lighthouse]  # It has no recognizable content yet, so trust the argument.
+    lighthouse_only = set(lighthouse_logs) - with_trainer_output
+    group_logs = [path for path in first_blocks if path not in lighthouse_only]
+    return lighthouse_logs, group_logs
 
 
 def _read_first_block(path: Path) -> bytes:
@@ -163,9 +168,11 @@ def _lighthouse_times(
     ``pattern``. The result is keyed by the original number, and omits those that were not found.
     """
     wanted = {number + offset for times in times_by_log.values() for number in times}
+    if not wanted:
+        return {}
+    regex = re.compile(pattern % b"|".join(b"%d" % number for number in sorted(wanted)))
     first_times: dict[int, float] = {}
-    for path in lighthouses if wanted else ():
-        regex = re.compile(pattern % b"|".join(b"%d" % number for number in sorted(wanted)))
+    for path in lighthouses:
         for number, t in _scan_numbers(path, regex, b"Quorum! "):
             first_times.setdefault(number - offset, t)
             if len(first_times) == len(wanted):
