@@ -15,9 +15,9 @@ from launcher.monitor.diagnosis.findings import critical
 from launcher.monitor.exporters.alerts import send_alert
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
 from launcher.node.task_context import TaskContext
-from launcher.replica_group.launcher_loop import REQUEUE_EXIT_CODE
 from launcher.replica_group.lighthouse_link import LighthouseLink
 from launcher.replica_group.lighthouse_outage import OUTAGE_SECONDS
+from launcher.replica_group.outcomes import REQUEUE_EXIT_CODE
 from launcher.run.directory import RunDir
 
 #: How long the task keeps its idle GPUs for the final save, the uploads and the after-checkpoint commands.

@@ -14,11 +14,14 @@ from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
 from launcher.common.events.launcher_log import log_error
 from launcher.lighthouse import LighthouseDir
+from launcher.lighthouse.relay import Relay
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.lighthouse_outage import OutageHandler, SendAlert
 
 #: Interval between checks for a newer lighthouse, and between decisions during an outage.
 POLL_INTERVAL_SECONDS = 2.0
+#: Interval between connection retries while the lighthouse is unavailable.
+RETRY_INTERVAL_SECONDS = 1.0
 
 
 class LighthouseLink:
@@ -36,6 +39,15 @@ class LighthouseLink:
         """Monotonic time since which all connections have failed."""
         self._is_closed = False
         self._log_once = cache(log_error)
+
+    def start_relay(self, may_connect: Callable[[], bool]) -> str:
+        """Start the relay through which the ranks reach the lighthouse, and return its URL."""
+
+        def connect_if_allowed() -> socket.socket | None:
+            return self.connect() if may_connect() else None  # The relay retries after None.
+
+        relay = Relay(connect_if_allowed, retry_interval=RETRY_INTERVAL_SECONDS)
+        return f"http://127.0.0.1:{relay.port}"
 
     def connect(self) -> socket.socket | None:
         """Return a new connection to the latest lighthouse, or None if it is unreachable."""

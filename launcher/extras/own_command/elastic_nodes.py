@@ -1,4 +1,6 @@
-"""Add free nodes to a torchrun command that has a range of node counts.
+"""Change the nodes of a command that has spare nodes or a range of node counts.
+
+After a node fails, the command restarts on the nodes that remain.
 
 To grow, the job releases its nodes after a checkpoint and is requeued. Slurm then starts it on the free nodes.
 """
@@ -9,13 +11,17 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Sequence
+from dataclasses import replace
 
 from launcher.common.errors import KitError
 from launcher.common.events import launcher_log
 from launcher.common.events.event_types import GrowEvent, RecordEvent
 from launcher.common.events.launcher_log import log_error, log_line
+from launcher.common.protocol.exit_causes import Next
 from launcher.extras.own_command.saves import saved_checkpoints
 from launcher.node.task_context import TaskContext
+from launcher.replica_group.outcomes import Recovery
 from launcher.replica_group.restart_policy import load_failures
 from launcher.slurm.job_requests import allows_placement
 from launcher.slurm.slurm_records import is_compatible_node
@@ -24,6 +30,38 @@ from launcher.slurm.slurm_records import is_compatible_node
 POLL_INTERVAL_SECONDS = 5.0
 #: Minimum time between requeues to grow. Slurm may withhold free nodes, for example because of an account limit.
 GROW_RETRY_INTERVAL_SECONDS = 6 * 3600.0
+
+
+def drop_failed_nodes(context: TaskContext, recovery: Recovery, remaining_nodes: Sequence[str]) -> Recovery:
+    """Adjust a recovery so that the command restarts on the task's healthy nodes if they are sufficient.
+
+    A node that the restart policy would move away from is added to ``context.excluded_nodes`` instead.
+    """
+    decision = recovery.decision
+    failed_node = recovery.record.host
+    launcher_node = context.nodes[0]
+    moves_without_resize = decision.next is Next.ELSEWHERE and not decision.nodes
+    if moves_without_resize and failed_node != launcher_node:
+        context.excluded_nodes.add(failed_node)
+    elif decision.next is not Next.HERE:
+        return recovery
+
+    if launcher_node not in remaining_nodes:
+        why = f"lost the launcher's node {launcher_node}"
+        return replace(recovery, decision=replace(decision, next=Next.ELSEWHERE, why=why))
+
+    needed = max([context.manifest.min_nodes, *(failure.nodes_before for failure in recovery.history)])
+    usable = [name for name in remaining_nodes if name not in context.excluded_nodes]
+    if len(usable) < needed:
+        why = f"requires {needed} nodes but has {len(usable)}"
+        return replace(recovery, decision=replace(decision, next=Next.ELSEWHERE, why=why))
+
+    why = decision.why if failed_node in usable else f"without {failed_node}"
+    return replace(
+        recovery,
+        decision=replace(decision, next=Next.HERE, why=why),
+        nodes=tuple(usable[: context.manifest.nodes_per_group]),
+    )
 
 
 def grow_when_nodes_free(context: TaskContext, attempt: int, record_event: RecordEvent, stop: threading.Event) -> None:
@@ -81,14 +119,14 @@ def free_nodes(context: TaskContext) -> list[str]:
     nodes = slurm.nodes()
     own = [node for node in nodes if node.name in context.nodes]
     excluded = slurm.excluded_nodes(context.task_id)
-    free = [
-        node.name
-        for node in nodes
-        if node.state == "idle"
-        and node.name not in excluded
-        and own
-        and all(is_compatible_node(node, allocated) for allocated in own)
-    ]
+    if not own:
+        return []
+
+    free = []
+    for node in nodes:
+        is_available = node.state == "idle" and node.name not in excluded
+        if is_available and all(is_compatible_node(node, allocated) for allocated in own):
+            free.append(node.name)
     if not free or slurm.queued_job_ids(["PENDING"]):
         return []
     # The job's reservation or constraint may rule out these nodes.

@@ -31,7 +31,7 @@ from launcher.common.events.event_types import (
 from launcher.common.protocol.exit_causes import TIME_IS_UP, Cause, ExitInfo, Next
 from launcher.config.setting_layers import read_task_settings
 from launcher.extras.hooks.saved_files import SaveRecord
-from launcher.extras.own_command import attempts
+from launcher.extras.own_command import attempt_results, watchers, workloads
 from launcher.extras.own_command.processes import stall_detector
 from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.registry import LighthouseDir
@@ -41,12 +41,20 @@ from launcher.node.exit_diagnosis import Failure
 from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.task_context import TaskContext
-from launcher.replica_group import attempt, launcher_loop, restart_policy
-from launcher.replica_group.launcher_loop import REQUEUE_EXIT_CODE, GroupLauncher
+from launcher.replica_group import (
+    attempt,
+    launcher_loop,
+    lighthouse_link,
+    restart_policy,
+    task_requeue,
+    trainer_workload,
+)
+from launcher.replica_group.outcomes import REQUEUE_EXIT_CODE
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
 from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
+from launcher.task import run_attempts
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 
@@ -105,8 +113,8 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
     """Return a function that runs replica group 1 with one poll function per attempt, and returns its exit code."""
     monkeypatch.setattr(attempt, "POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(attempt, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(attempts, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(launcher_loop, "REQUEUE_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(watchers, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(task_requeue, "REQUEUE_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(restart_policy, "BACKOFF_SECONDS", (0.0,))
     fake_run.on("scontrol", "requeue", "50_1")
     fake_run.on("squeue")
@@ -125,7 +133,7 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
         def launch_fake_ranks(spec: LaunchSpec, *_: object, **__: object) -> Iterator[list[FakeRanks]]:
             yield [FakeRanks(queue.pop(0), spec.env.get("TORCHFT_LIGHTHOUSE", "")), *others]
 
-        for module in (attempt, attempts):
+        for module in (trainer_workload, workloads):
             monkeypatch.setattr(module, "launch_ranks", launch_fake_ranks)
 
         env = {"TFT_DEVICE": "cpu", **settings}
@@ -139,7 +147,7 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
             slurm=Slurm(fake_run),
             excluded_nodes={"silent"},
         )
-        return GroupLauncher(context, env, attempts.attempt_class_for(manifest), print).run()
+        return run_attempts(context, env, lighthouse_link.LighthouseLink(context, print))
 
     yield run_launcher
     for number, handler in previous_handlers.items():
@@ -395,7 +403,7 @@ def test_failing_script_without_step_events_is_given_up_unless_attempts_get_long
 
         return poll
 
-    for module in attempt, attempts:
+    for module in attempt, attempt_results:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now, time=time.time))
     monkeypatch.setattr(restart_policy, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
     script = replace(MANIFEST, script="my_train.py")
@@ -563,9 +571,7 @@ def test_command_near_time_limit_leaves_after_next_checkpoint(
     monkeypatch.setattr(
         "launcher.replica_group.leave_requests.leave_delay_fraction", lambda replica: 1e9
     )  # The time limit itself is far away.
-    monkeypatch.setattr(
-        "launcher.extras.own_command.attempts.SAVE_REQUEST_TIMEOUT_SECONDS", 0.0
-    )  # These ranks do not support save requests.
+    monkeypatch.setattr(workloads, "SAVE_REQUEST_TIMEOUT_SECONDS", 0.0)  # These ranks do not support save requests.
     run.rank_log_dir(1, 1).mkdir(parents=True)
     save_step = 30
     step = 0
@@ -676,7 +682,7 @@ def test_lighthouse_connection_error_is_logged_once(
         raise QueryError("secret cannot be read: Permission denied")
 
     monkeypatch.setattr(LighthouseDir, "connect", connect)
-    monkeypatch.setattr(launcher_loop, "LIGHTHOUSE_RETRY_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(lighthouse_link, "RETRY_INTERVAL_SECONDS", 0.01)
 
     def waits(ranks: FakeRanks) -> list[Failure]:
         with socket.create_connection(parse_url(ranks.lighthouse)) as connection:
@@ -745,7 +751,7 @@ def test_script_that_ignores_run_cancellation_is_stopped_and_its_lock_file_is_re
     def keeps_training(ranks: FakeRanks) -> None:
         mailbox.request_shutdown(run, [1])
 
-    monkeypatch.setattr(attempts.ScriptAttempt, "cancel_timeout", 0.05)
+    monkeypatch.setattr(workloads.PlainCommandWorkload, "cancel_timeout", 0.05)
     run.rank_log_dir(1, 1).mkdir(parents=True)
     (lock := tmp_path / "lock").touch()
     created_file = {"path": str(lock), "at": time.time(), "meets": False}

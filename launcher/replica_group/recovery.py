@@ -1,0 +1,108 @@
+"""Collect the facts that `restart_policy.py` needs after a failure, and store and report its decision."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from launcher.common.events.event_types import ExitEvent, ReadyEvent
+from launcher.common.events.launcher_log import log_error, read_recent_events
+from launcher.common.protocol.exit_causes import Cause, Next
+from launcher.node.exit_diagnosis import Failure
+from launcher.node.task_context import TaskContext
+from launcher.replica_group.attempt import Attempt
+from launcher.replica_group.outcomes import Recovery
+from launcher.replica_group.restart_policy import (
+    SETUP_CAUSES,
+    FailureRecord,
+    decide,
+    highest_trained_step,
+    load_failures,
+    save_failure,
+)
+from launcher.run.setup_advice import suggest_fallback
+
+BuildRecord = Callable[[Attempt, Failure, int], FailureRecord]
+"""`Attempt.failure_record`, or a function with the same arguments that has further evidence of progress."""
+
+
+def apply_restart_policy(
+    attempt: Attempt, failure: Failure, build_record: BuildRecord, *, can_requeue: bool
+) -> Recovery:
+    """Decide what follows a failure, and add the failure to the group's history on disk."""
+    context = attempt.context
+    settings = context.settings
+    lease_dir = context.run.lease_dir(context.replica)
+    history = load_failures(lease_dir)
+    highest_step_before = max((earlier.newest for earlier in history), default=0)
+    record = build_record(attempt, failure, highest_step_before)
+
+    # Skip reading the other groups' events for the first few failures, unless the cause would affect every attempt.
+    is_early_failure = len(history) < settings.restarts and record.cause not in SETUP_CAUSES
+    if is_early_failure or record.newest > 0:
+        run_has_trained = True
+    else:
+        run_has_trained = has_any_group_passed(context, step=0) or _is_other_group_ready(context)
+
+    decision = decide(
+        history,
+        record,
+        max_restarts=settings.restarts,
+        max_requeues=settings.requeues,
+        run_has_trained=run_has_trained,
+        has_other_nodes=can_requeue,
+    )
+    save_failure(lease_dir, attempt.number, replace(record, next=decision.next))
+    return Recovery(failure=failure, record=record, history=history, decision=decision, nodes=context.nodes)
+
+
+def report_recovery(attempt: Attempt, recovery: Recovery) -> None:
+    """Log a failure and the next action, and record both in an ``exit`` event."""
+    failure = recovery.failure
+    decision = recovery.decision
+    gives_up = decision.next is Next.NEVER
+    attempt.record_event(
+        ExitEvent(
+            code=1,
+            reason=failure.reason,
+            **failure.ending.as_fields(),
+            may_pass=not gives_up,
+            step=recovery.record.step,
+            next=decision.next.value,
+            why=decision.why,
+            needs_nodes=decision.nodes,
+            node=failure.node,
+            output=failure.output,
+        )
+    )
+    output = f"; full output: {failure.output}" if failure.output else ""
+    log_error(f"{attempt.name} failed: {failure.reason}{output}")
+    log_error(f"{attempt.name} is {decision.next.value} ({decision.why})")
+
+    has_trained = recovery.record.newest or has_any_group_passed(attempt.context, step=0)
+    if gives_up and not has_trained:
+        simpler_setup = suggest_fallback(attempt.context.manifest, recovery.record.cause)
+        if simpler_setup:
+            log_error(simpler_setup)
+
+
+def has_any_group_passed(context: TaskContext, step: int) -> bool:
+    """Return True if recent events show that any of the run's original groups trained more than ``step`` steps."""
+    groups = range(context.manifest.group_size)
+    return any(highest_trained_step(read_recent_events(context.run.events(group))) > step for group in groups)
+
+
+def _is_other_group_ready(context: TaskContext) -> bool:
+    """Return True if another of the run's original groups is waiting to train, which suggests that the code works."""
+    for group in range(context.manifest.group_size):
+        if group == context.replica:
+            continue
+        events = read_recent_events(context.run.events(group))
+        milestones = [type(event) for event in events if isinstance(event, ReadyEvent | ExitEvent)]
+        is_ready = milestones[-1:] == [ReadyEvent]
+        # If that group has also failed, the error may affect all groups.
+        failures = load_failures(context.run.lease_dir(group))
+        has_failed = any(failure.cause is not Cause.UNFIT_NODE for failure in failures)
+        if is_ready and not has_failed:
+            return True
+    return False

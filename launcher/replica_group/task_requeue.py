@@ -1,0 +1,69 @@
+"""Move a replica group to other nodes by requeuing its array task."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Protocol
+
+from launcher.common.errors import KitError
+from launcher.common.events.launcher_log import log_error
+from launcher.common.system import signals_ignored
+from launcher.node.task_context import TaskContext
+from launcher.replica_group.outcomes import REQUEUE_EXIT_CODE, Restart, TaskExit
+
+#: How long to wait for Slurm to terminate this task after a requeue request.
+REQUEUE_TIMEOUT_SECONDS = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RequeueRequest:
+    """The launcher's request to continue on other nodes."""
+
+    attempt_name: str
+    backoff_seconds: float
+    num_nodes: int
+    """The new node count, or 0 to keep the current one."""
+    failed_node: str
+    """The node to avoid, or an empty string if no failure caused the move."""
+
+
+class Requeuer(Protocol):
+    """A way for a launcher to get other nodes."""
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether a requeue can lead to other nodes."""
+
+    def requeue(self, request: RequeueRequest) -> TaskExit | Restart:
+        """Request other nodes, and return what the launcher does next if Slurm has not killed it by then."""
+
+
+class TaskRequeuer:
+    """Requeues an array task. The guardian excludes a failed node, and steps in if the request fails."""
+
+    def __init__(self, context: TaskContext) -> None:
+        self._context = context
+
+    @property
+    def is_possible(self) -> bool:
+        return not self._context.run.is_local
+
+    def requeue(self, request: RequeueRequest) -> TaskExit:
+        time.sleep(request.backoff_seconds)
+        if self._context.run.is_local:
+            return TaskExit(REQUEUE_EXIT_CODE)  # The parent process restarts the task.
+
+        slurm = self._context.slurm
+        task_id = self._context.task_id
+        try:
+            if request.num_nodes:
+                with signals_ignored():  # Slurm's SIGTERM must not prevent the resize.
+                    slurm.requeue(task_id)
+                    slurm.resize(task_id, request.num_nodes)
+            else:
+                slurm.requeue(task_id)
+                time.sleep(REQUEUE_TIMEOUT_SECONDS)
+        except KitError as error:
+            log_error(f"{request.attempt_name} could not requeue itself and relies on the guardian: {error}")
+        return TaskExit(REQUEUE_EXIT_CODE)
