@@ -15,8 +15,9 @@ from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import Ranks
 from launcher.replica_group.remote_ranks import RemoteRanks
 
-#: How long to wait after a failure for the other nodes to report theirs, and the polling interval.
-FAILURE_REPORT_TIMEOUT_SECONDS, POLL_INTERVAL_SECONDS = 2.0, 0.2
+#: How long to wait after a failure for the other nodes to report theirs.
+FAILURE_REPORT_TIMEOUT_SECONDS = 2.0
+POLL_INTERVAL_SECONDS = 0.2
 
 NodeRanks = Ranks | RemoteRanks
 """The ranks of one node."""
@@ -64,19 +65,31 @@ def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure]
     `FAILURE_REPORT_TIMEOUT_SECONDS` more to report their failures.
     """
     results = [handle.failures(seconds) for handle in handles]
-    failures = [failure for handle in results for failure in handle or ()]
-    if failures and None in results and not any(failure.killed for failure in failures):
+    is_running = None in results
+    failures = _merge_failures(results)
+    if not failures:
+        return None if is_running else []
+
+    was_rank_killed = any(failure.killed for failure in failures)
+    if is_running and not was_rank_killed:
         # The earliest failure is the root cause, and its node may not have reported it yet.
         wait_until(
             lambda: all(handle.failures() is not None for handle in handles),
             FAILURE_REPORT_TIMEOUT_SECONDS,
             POLL_INTERVAL_SECONDS,
         )
-        failures = [failure for handle in handles for failure in handle.failures() or ()]
+        failures = _merge_failures([handle.failures() for handle in handles])
+        if not failures:  # A suspended rank has resumed.
+            return None
+    return sort_root_cause_first(failures)
 
-    if failures:
-        return sort_root_cause_first(failures)
-    return None if None in results else []
+
+def _merge_failures(results: Sequence[list[Failure] | None]) -> list[Failure]:
+    """Concatenate the results of the nodes. A node whose ranks are still running has None."""
+    failures: list[Failure] = []
+    for result in results:
+        failures += result or []
+    return failures
 
 
 def inspect_all_ranks(

@@ -26,7 +26,10 @@ def ping(context: TaskContext, request: Mapping[str, Any]) -> bool | str:
 
 
 def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, object]:
-    """Submit replacements with this task's environment, and return an ``error``, which is empty on success."""
+    """Submit replacements with this task's environment, and return an ``error``, which is empty on success.
+
+    A launcher submits them because the environment may contain secrets, and is therefore never written to disk.
+    """
     replicas = [int(replica) for replica in request["replicas"]]
     exclude = [str(node) for node in request["exclude"]]
     if any("/" in node for node in exclude):  # sbatch would read that file.

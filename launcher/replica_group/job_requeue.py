@@ -24,13 +24,18 @@ from launcher.slurm.srun_commands import STEP_RESOURCE_VARIABLES, helper_step_ar
 
 #: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
 #: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.
-EPILOG_DELAY_SECONDS, REQUEUE_DELAY_SECONDS = 30, 10
-#: Initial interval between queries while slurmctld is unreachable, and how long a requeue is retried.
-RETRY_INTERVAL_SECONDS, RETRY_TIMEOUT_SECONDS = 5.0, 300.0
+EPILOG_DELAY_SECONDS = 30
+REQUEUE_DELAY_SECONDS = 10
+#: Initial interval between queries while slurmctld is unreachable.
+RETRY_INTERVAL_SECONDS = 5.0
+#: How long a requeue is retried.
+RETRY_TIMEOUT_SECONDS = 300.0
 #: How long the command's start waits for the initial job check, which then continues in the background.
 CHECK_TIMEOUT_SECONDS = 3.0
-#: Interval between checks of the step that listens for a lost node, and the time allowed for that step to exit.
-LISTENER_POLL_INTERVAL_SECONDS, LISTENER_EXIT_TIMEOUT_SECONDS = 5.0, 5.0
+#: Interval between checks of the step that listens for a lost node.
+LISTENER_POLL_INTERVAL_SECONDS = 5.0
+#: Time allowed for the listening step to exit.
+LISTENER_EXIT_TIMEOUT_SECONDS = 5.0
 
 
 class JobRequeue:
@@ -101,9 +106,10 @@ class JobRequeue:
     def listen_for_node_loss(self, stop: threading.Event) -> None:
         """Until ``stop`` is set, keep a step running that shortens the requeue delay if the job loses a node.
 
-        The launcher cannot do that itself: with ``proctrack/cgroup``, it is killed as soon as the job script exits. A
-        signal to the job's steps ends the listener, which is then started again. After any other exit, such as Slurm's
-        rejection of a second listener, the job keeps Slurm's delay.
+        The step idles on the first node of a multi-node job. The launcher cannot shorten the delay itself: with
+        ``proctrack/cgroup``, it is killed as soon as the job script exits. A signal to the job's steps ends the
+        listener, which is then started again. After any other exit, such as Slurm's rejection of a second listener, the
+        job keeps Slurm's delay.
         """
         # The listener starts late so that a short command neither waits for it nor causes further Slurm requests.
         while not stop.wait(LISTENER_POLL_INTERVAL_SECONDS) and self.is_possible:
@@ -129,12 +135,17 @@ class JobRequeue:
 
     def _run_listener(self, stop: threading.Event) -> int | None:
         """Run the listener's step until it exits or ``stop`` is set, and return srun's exit code or None if it hung."""
-        context, quiet = self._context, subprocess.DEVNULL
+        context = self._context
         argv = node_loss_listener_argv(self._job_id, context.task_id, context.nodes, self._requeue_delay())
         env = {name: value for name, value in os.environ.items() if name not in STEP_RESOURCE_VARIABLES}
         # In its own session, srun does not receive the signals that the job script sends to its process group.
         step = subprocess.Popen(
-            argv, env=env, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
+            argv,
+            env=env,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
         )
         while step.poll() is None and not stop.wait(LISTENER_POLL_INTERVAL_SECONDS):
             pass
@@ -214,10 +225,12 @@ class JobRequeue:
         nodes = self._slurm.nodes()
         if not nodes:  # With PrivateData=nodes, the remaining nodes cannot be counted.
             return excluded
-        similar = [
-            node for node in nodes if any(own.name == bad_node and is_compatible_node(node, own) for own in nodes)
-        ]
-        usable = [node for node in similar if node.is_up and node.name not in excluded]
+        bad_entries = [node for node in nodes if node.name == bad_node]
+        usable = []
+        for node in nodes:
+            is_available = node.is_up and node.name not in excluded
+            if is_available and any(is_compatible_node(node, bad) for bad in bad_entries):
+                usable.append(node)
         return excluded if len(usable) >= len(self._context.nodes) else None
 
 

@@ -1,4 +1,8 @@
-"""Find the run that an array task belongs to. The first task of an array to start creates the run."""
+"""Find the run that an array task belongs to.
+
+`launcher submit` creates the run itself. After a plain sbatch, the first task to start creates it. A run is named
+after its array's job ID, and a task of another array joins it with TFT_RUN (``settings.run``).
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ from launcher.common.protocol.exit_causes import ExitInfo, Next
 from launcher.config import recipes
 from launcher.config.setting_layers import read_task_settings
 from launcher.config.settings import Settings
+from launcher.config.stored_settings import manifest_fields
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import format_url, unreachable_message
 from launcher.lighthouse.discovery import NoLighthouseError, discover_lighthouse
@@ -31,9 +36,7 @@ from launcher.run.directory import Outputs, RunDir
 from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 
-#: Settings that a run inherits when it continues from another run's checkpoint.
-HARDWARE_SETTINGS = {"device", "gpus_per_node", "gpu_type", "partition"}
-#: Settings that a run inherits from the user's own run, and the variables in which Slurm reports them to a job.
+#: The variables in which Slurm reports a job's requests, by setting.
 SLURM_REQUESTS = {"account": "SLURM_JOB_ACCOUNT", "partition": "SLURM_JOB_PARTITION", "qos": "SLURM_JOB_QOS"}
 #: Interval between searches for a lighthouse.
 POLL_INTERVAL_SECONDS = 1.0
@@ -45,13 +48,12 @@ LighthouseRef = tuple[str, LighthouseDir | None]
 
 
 def join_run(
-    env: Mapping[str, str], slurm: Slurm, check_setup: Callable[[Settings], PreflightResult], script: Sequence[str] = ()
+    env: Mapping[str, str],
+    slurm: Slurm,
+    check_setup: Callable[[Settings], PreflightResult],
+    script: Sequence[str] = (),
 ) -> TaskContext:
     """Join the run that this array task belongs to, creating it if necessary, and return the task's context.
-
-    If the run uses torchft, this also claims the lighthouse, which serves one run at a time, unless the run has ended.
-    Creating a run includes the preflight checks and the wait for a lighthouse. With TFT_RUN, the task's array becomes
-    one of that run's jobs. The returned context omits spare nodes.
 
     Args:
         check_setup: Runs the preflight checks if this task creates the run.
@@ -70,40 +72,53 @@ def join_run(
     array = int(env["SLURM_ARRAY_JOB_ID"])
     replica = int(env["SLURM_ARRAY_TASK_ID"])
     nodes = job_node_names(env, slurm)
-
-    if settings.device == "cuda" and settings.local_world_size > 1 and gpus.count_mig_slices():
-        raise UsageError(
-            f"this task has GPU slices (MIG) for {settings.local_world_size} ranks, but CUDA exposes only one slice "
-            "per process; submit with --gpus-per-node=1 or --method=ddp"
-        )
+    _check_gpu_slices(settings)
 
     run = Outputs(settings.outputs).run_for_task(settings.run, array)
-    preserve_run_files(run)
+    preserve_run_files(run)  # This restores the manifest if a purge of old files has deleted it.
     if not exists_in_listing(run.manifest_path):
         if has_trained(run):
             raise UsageError(
                 f"{run.manifest_path} was deleted, and no checkpoint has a copy. A running replica group restores it "
                 "within a minute: restart this task then, or submit a new run if no group is left"
             )
-        script_settings = {"script": script[0], "flags": list(script[1:])} if script else {"script": ""}
-        size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}
-        _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm, check_setup)
+        _create_run(_settings_for_new_run(settings, env, script, len(nodes)), run, env, slurm, check_setup)
     manifest = run.manifest()
-    if settings.run and run.has_ended() and not slurm.is_run_job(run, array):
-        raise UsageError(_ended_run_message(manifest))
-    if manifest.uses_torchft and not run.has_ended():  # The task then exits, and another run may need the lighthouse.
-        _claim_lighthouse(run, manifest, slurm)
-    if settings.spare_nodes:
-        nodes = nodes[: manifest.nodes_per_group]
 
+    joins_by_name = bool(settings.run)
+    if joins_by_name and run.has_ended() and not slurm.is_run_job(run, array):
+        raise UsageError(_ended_run_message(manifest))
+    # A lighthouse serves one run at a time. If this run has ended, the task exits, and another run may need it.
+    if manifest.uses_torchft and not run.has_ended():
+        _claim_lighthouse(run, manifest, slurm)
+
+    if settings.spare_nodes:  # The spare nodes idle until a node fails.
+        nodes = nodes[: manifest.nodes_per_group]
     if reason := _mismatch_reason(manifest, replica, len(nodes), settings.local_world_size):
         if slurm.is_run_job(run, array):  # The guardian monitors this task and must not restart it.
             _record_rejection(run, replica, reason)
         raise UsageError(reason)
 
-    if settings.run:
-        slurm.adopt(run, array)
-    return TaskContext(settings, _relative_to_cwd(run), manifest, replica, nodes, f"{array}_{replica}", slurm)
+    if joins_by_name:
+        slurm.adopt(run, array)  # The array becomes one of the run's jobs.
+    return TaskContext(
+        settings=settings,
+        run=_relative_to_cwd(run),
+        manifest=manifest,
+        replica=replica,
+        nodes=nodes,
+        task_id=f"{array}_{replica}",
+        slurm=slurm,
+    )
+
+
+def _check_gpu_slices(settings: Settings) -> None:
+    needs_several_gpus = settings.device == "cuda" and settings.local_world_size > 1
+    if needs_several_gpus and gpus.count_mig_slices():
+        raise UsageError(
+            f"this task has GPU slices (MIG) for {settings.local_world_size} ranks, but CUDA exposes only one slice "
+            "per process; submit with --gpus-per-node=1 or --method=ddp"
+        )
 
 
 def _ended_run_message(manifest: Manifest) -> str:
@@ -114,19 +129,13 @@ def _ended_run_message(manifest: Manifest) -> str:
 
 
 def _relative_to_cwd(run: RunDir) -> RunDir:
-    """Return ``run`` with its path relative to the working directory if it is inside it, otherwise unchanged.
-
-    A relative path survives renaming the clone.
-    """
+    """Make the run's path relative if possible, so that the task survives renaming the working directory."""
     cwd = Path.cwd()
     return RunDir(run.path.relative_to(cwd)) if run.path.is_relative_to(cwd) else run
 
 
 def job_node_names(env: Mapping[str, str], slurm: Slurm) -> tuple[str, ...]:
-    """Return the job's node names, querying Slurm only if there are several, and falling back to this host's name.
-
-    The batch script runs on the first node.
-    """
+    """Return the job's node names. The batch script runs on the first node."""
     if int(env.get("SLURM_JOB_NUM_NODES") or "1") > 1:
         return tuple(slurm.hostnames(env["SLURM_JOB_NODELIST"]))
     return (env.get("SLURMD_NODENAME") or os.uname().nodename,)
@@ -146,12 +155,9 @@ def _claim_lighthouse(run: RunDir, manifest: Manifest, slurm: Slurm) -> None:
 
 
 def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -> str:
-    """Return why a group cannot join (the run cannot grow, or its node or rank count does not fit), or "" if it can.
-
-    Only an additional group needs a run that can grow. ``nodes`` may be anywhere between the run's minimum and full
-    node count, but ``ranks``, the ranks per node, must match exactly.
-    """
-    if replica >= manifest.group_size and not manifest.can_grow:
+    """Return why a group with ``ranks`` ranks per node cannot join the run, or an empty string if it can."""
+    is_additional_group = replica >= manifest.group_size
+    if is_additional_group and not manifest.can_grow:
         return (
             f"{manifest.run} cannot add replica {replica}: its data is split among the {manifest.group_size} "
             "replica groups that it started with"
@@ -159,7 +165,8 @@ def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -
 
     run_nodes = manifest.nodes_per_group
     run_ranks = manifest.ranks_per_node
-    if not manifest.min_nodes <= nodes <= run_nodes or ranks != run_ranks:
+    node_count_fits = manifest.min_nodes <= nodes <= run_nodes
+    if not node_count_fits or ranks != run_ranks:
         return (
             f"replica {replica} has {nodes} nodes of {ranks} ranks, but run {manifest.run} requires "
             f"{run_nodes} of {run_ranks}; run `export TFT_RANKS_PER_NODE={run_ranks}` (--exclusive gives a job all "
@@ -177,19 +184,8 @@ def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
 # -- Run creation ----------------------------------------------------------------------------------
 
 
-def _create_run(
-    settings: Settings,
-    run: RunDir,
-    env: Mapping[str, str],
-    slurm: Slurm,
-    check_setup: Callable[[Settings], PreflightResult],
-) -> None:
-    """Create the run by checking the array and the setup, claiming a lighthouse if needed, and writing the manifest.
-
-    This waits for the lighthouse to become available. The array's indices must be 0 to N-1. A user's command in a
-    single task runs without torchft and needs no lighthouse, unless one is configured. Several tasks may create the run
-    concurrently.
-    """
+def _settings_for_new_run(settings: Settings, env: Mapping[str, str], script: Sequence[str], nodes: int) -> Settings:
+    """Complete the settings with what sbatch's arguments determine: the script, and the number and size of groups."""
     count = int(env["SLURM_ARRAY_TASK_COUNT"])
     first = int(env["SLURM_ARRAY_TASK_MIN"])
     last = int(env["SLURM_ARRAY_TASK_MAX"])
@@ -199,8 +195,25 @@ def _create_run(
             f"submit with --array=0-{count - 1} (or set TFT_RUN to join an existing run)"
         )
 
+    update: dict[str, object] = {"script": ""}
+    if script:
+        update = {"script": script[0], "flags": list(script[1:])}
+    if "nodes_per_replica" not in settings.model_fields_set:
+        update["nodes_per_replica"] = nodes
+    # A user's command in a single task runs without torchft, unless a lighthouse is configured.
     is_without_torchft = settings.kind.has_own_environment and count == 1 and not settings.lighthouse
-    settings = settings.model_copy(update={"replicas": 0 if is_without_torchft else count})
+    update["replicas"] = 0 if is_without_torchft else count
+    return settings.model_copy(update=update)
+
+
+def _create_run(
+    settings: Settings,
+    run: RunDir,
+    env: Mapping[str, str],
+    slurm: Slurm,
+    check_setup: Callable[[Settings], PreflightResult],
+) -> None:
+    """Do the work of `launcher submit` after a plain sbatch. Several tasks may do this concurrently."""
     if profile := env.get("TFT_PROFILE"):
         log_error(
             f"warning: TFT_PROFILE={profile} does not apply to a plain sbatch. Use `{LAUNCHER} submit`, whose "
@@ -209,11 +222,11 @@ def _create_run(
     training = check_setup(settings)
     lighthouse: LighthouseRef = ("", None)
     if settings.uses_torchft:
-        login = env.get("SLURM_SUBMIT_HOST")
-        lighthouse = _, folder = wait_for_lighthouse(
-            settings, format_url(login, settings.lighthouse_port) if login else ""
-        )
+        login_node = env.get("SLURM_SUBMIT_HOST")
+        fallback_url = format_url(login_node, settings.lighthouse_port) if login_node else ""
+        url, folder = wait_for_lighthouse(settings, fallback_url)
         folder.claim(run.array_job_id, training.method, slurm)
+        lighthouse = (url, folder)
     write_manifest(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""), _job_requests(env, slurm))
     for line in (*training.log_lines, *unused_settings.inapplicable_setting_warnings(settings, settings.kind)):
         log_line(line)
@@ -237,7 +250,8 @@ def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, Lig
     """
     outputs = Outputs(settings.outputs)
     deadline = time.monotonic() + settings.start_wait
-    log_once, log_error_once = cache(log_line), cache(log_error)
+    log_once = cache(log_line)
+    log_error_once = cache(log_error)
     while True:
         try:
             return discover_lighthouse(outputs, settings.lighthouse, log_once, fallback_url)
@@ -258,49 +272,50 @@ def write_manifest(
 ) -> None:
     """Create the run directory and its manifest, unless one exists, and create the lighthouse's secret if needed."""
     url, folder = lighthouse
-    requests = settings.model_dump(include={*SLURM_REQUESTS, "time_limit"}, exclude_defaults=True)
+    lighthouse_name = folder.path.name if folder else ""
+    has_secret = bool(folder and folder.ensure_secret())
+    config = None if settings.kind.is_user_code else settings.config
+    script_args = tuple(settings.flags) if settings.kind.is_user_code else ()
+    uploads_checkpoints = settings.storage and training.saves
+    storage = f"{settings.storage}/{run.name}" if uploads_checkpoints else ""
+
     manifest = Manifest(
         **training.plan_fields(),
+        **manifest_fields(settings, job_requests or {}),
         run=run.name,
         array_job_id=run.array_job_id,
         folder=str(run.path),
         submitted_by=user,
         created=time.time(),
         # Training:
-        config="" if settings.kind.is_user_code else str(settings.config),
+        config="" if config is None else str(config),
         settings=training.file_values,
         extra_args=training.flags,
         script=settings.script,
-        script_args=tuple(settings.flags) if settings.kind.is_user_code else (),
+        script_args=script_args,
         python=settings.python,
-        trainer=settings.trainer,
-        sums="tree",
-        compare_every=settings.compare_every,
+        sums="tree",  # This marks the format, and is unrelated to the setting `sums`.
         versions=_package_versions(training.flags),
         # Resources:
-        group_size=settings.num_array_tasks,
+        group_size=settings.num_array_tasks,  # This is torchtitan's name for the number of groups.
         ranks_per_group=settings.local_world_size * settings.nodes_per_replica,
         nodes_per_group=settings.nodes_per_replica,
         fewest_nodes=settings.min_nodes,
-        hardware=settings.model_dump(include=HARDWARE_SETTINGS, exclude_unset=True),
         replacements=settings.replacements == "on",
-        slurm_requests={**requests, **(job_requests or {})},
         lighthouse=url,
-        lighthouse_name=folder.path.name if folder else "",
-        has_secret=bool(folder and folder.ensure_secret()),
-        # Checkpoints:
-        after_checkpoint=settings.after_checkpoint,
-        on_alert=settings.on_alert,
-        storage=f"{settings.storage}/{run.name}" if settings.storage and training.saves else "",
-        keep_every=settings.keep_every,
+        lighthouse_name=lighthouse_name,
+        has_secret=has_secret,
+        storage=storage,
     )
-    run.create(manifest, None if settings.kind.is_user_code else settings.config)
+    run.create(manifest, config)
 
 
 def _package_versions(flags: Sequence[str]) -> dict[str, str]:
-    """Return the installed versions of torch, torchft and torchtitan.
-
-    If ``flags`` select a recipe, the torchtitan version is that of the torchtitan 0.4 installation.
-    """
-    versions = {name: version for name in RECORDED_PACKAGES if (version := installed_version(name))}
-    return versions | ({"torchtitan": recipes.titan4_version()} if recipes.is_recipe(flags) else {})
+    """Return the versions of torch, torchft and torchtitan with which the run trains."""
+    versions = {}
+    for name in RECORDED_PACKAGES:
+        if version := installed_version(name):
+            versions[name] = version
+    if recipes.is_recipe(flags):  # A recipe uses a separate installation of torchtitan 0.4.
+        versions["torchtitan"] = recipes.titan4_version()
+    return versions

@@ -44,7 +44,8 @@ USAGE_EXIT_CODE = 2
 #: Timeout for another node to report the state of its ranks.
 INSPECT_TIMEOUT_SECONDS = 4.0
 #: JSON serializers for the data that nodes exchange.
-FAILURES_ADAPTER, RANKS_ADAPTER = TypeAdapter(list[Failure]), TypeAdapter(list[RankSnapshot])
+FAILURES_ADAPTER = TypeAdapter(list[Failure])
+RANKS_ADAPTER = TypeAdapter(list[RankSnapshot])
 
 
 class RemoteRanks:
@@ -252,8 +253,9 @@ class NodeAgent:
             while (failures := ranks.failures(POLL_INTERVAL_SECONDS)) is None and not self._kill_requested:
                 pass
 
+        failures = failures or []
         # A connection error may only mean that a peer timed out on a hang, possibly on another node.
-        if any(failure.ending.cause is Cause.HANG or failure.may_be_secondary for failure in failures or ()):
+        if any(failure.ending.cause is Cause.HANG or failure.may_be_secondary for failure in failures):
             # Inspection may fail with another torch version. The failures must still be reported.
             with absorb("record the final state of the ranks", Exception):
                 write_atomic(
@@ -262,7 +264,7 @@ class NodeAgent:
         self._ranks = None
         ranks.abort()
         ranks.wait()
-        return failures or []
+        return failures
 
     def _read_requests(self) -> None:
         """Dispatch the launcher's requests until srun closes stdin, then kill the ranks and exit the process."""

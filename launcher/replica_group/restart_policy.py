@@ -4,6 +4,7 @@ The policy depends mainly on whether the group is making progress, not on the ty
 step that the group has never trained before; replaying steps after loading a checkpoint does not count. For a script
 that reports no steps, progress is estimated from the run time.
 
+The three actions are `Next.HERE` (restart in place), `Next.ELSEWHERE` (requeue) and `Next.NEVER` (give up).
 `decide` applies the first rule that matches:
 
 1. Requeue with the checkpoint's node count if the latest checkpoint was saved on a different number of nodes, this
@@ -66,6 +67,8 @@ FATAL_CAUSES = {
 #: Causes that would affect every attempt. They are fatal only if the run has never trained; otherwise the setup is
 #: known to work on some nodes.
 SETUP_CAUSES = (Cause.ENVIRONMENT, Cause.ARGUMENTS)
+#: Causes for which the group leaves its node without a restart in place.
+BAD_NODE_CAUSES = (Cause.UNFIT_NODE, Cause.ENVIRONMENT)
 #: Limit on consecutive failures without progress that raise the same exception at the same line of the script. It
 #: applies only if the group cannot be requeued.
 MAX_REPEATED_ERRORS = 3
@@ -137,43 +140,65 @@ def decide(
     streak = failures_since_progress(history, current)
     requeues = sum(failure.next is Next.ELSEWHERE for failure in streak)
     node_failures = sum(counts_against_node(failure, current) for failure in [*history, current])
-    is_bad_node = current.cause in (Cause.UNFIT_NODE, Cause.ENVIRONMENT)
+    is_bad_node = current.cause in BAD_NODE_CAUSES
+    has_requeues_left = requeues < max_requeues
+    has_restarts_left = node_failures <= max_restarts
 
-    will_recur = current.mistake or current.cause in FATAL_CAUSES or (node_failures > max_restarts and not is_bad_node)
-    if current.nodes_before and will_recur and requeues < max_requeues:
+    # Rule 1.
+    is_deterministic = bool(current.mistake) or current.cause in FATAL_CAUSES
+    keeps_failing_on_good_node = not has_restarts_left and not is_bad_node
+    will_recur = is_deterministic or keeps_failing_on_good_node
+    if current.nodes_before and will_recur and has_requeues_left:
         why = f"the checkpoint was saved on {current.nodes_before} nodes and may need the same number to load"
         return Decision(next=Next.ELSEWHERE, why=why, nodes=current.nodes_before)
 
+    # Rules 2 to 5.
+    if why := reason_to_give_up(streak, run_has_trained=run_has_trained, has_other_nodes=has_other_nodes):
+        return Decision(next=Next.NEVER, why=why)
+
+    # Rules 6 and 7.
+    if not is_bad_node:
+        if has_restarts_left:
+            why = f"restart {node_failures} of {max_restarts} on {current.host}"
+            return Decision(next=Next.HERE, why=why, pause=backoff_seconds(streak))
+        if not run_has_trained:
+            why = f"{node_failures} failures before any replica group completed a step; fix the error and resubmit"
+            return Decision(next=Next.NEVER, why=why)
+
+    # Rules 8 and 9.
+    if has_requeues_left:
+        why = f"{current.host} is unusable" if is_bad_node else f"{node_failures} failures on {current.host}"
+        return Decision(next=Next.ELSEWHERE, why=why, pause=backoff_seconds(streak))
+    return Decision(next=Next.NEVER, why=f"no progress after {requeues} requeues; see TFT_RESTARTS and TFT_REQUEUES")
+
+
+def reason_to_give_up(streak: Sequence[FailureRecord], *, run_has_trained: bool, has_other_nodes: bool) -> str:
+    """Return why no further attempt can succeed, or an empty string. ``streak`` is from `failures_since_progress`."""
+    current = streak[0]
     if current.cause in FATAL_CAUSES:
-        return Decision(next=Next.NEVER, why=FATAL_CAUSES[current.cause])
+        return FATAL_CAUSES[current.cause]
     if step_failed_again_after_requeue(streak):
-        return Decision(next=Next.NEVER, why=f"{len(streak)} failures without progress, even after a requeue")
+        return f"{len(streak)} failures without progress, even after a requeue"
 
     repeats = failures_with_same_error(streak)
-    if any(failure.next is Next.ELSEWHERE for failure in repeats) or (
-        len(repeats) >= MAX_REPEATED_ERRORS and not has_other_nodes
-    ):
+    recurs_after_requeue = any(failure.next is Next.ELSEWHERE for failure in repeats)
+    recurs_on_only_node = len(repeats) >= MAX_REPEATED_ERRORS and not has_other_nodes
+    if recurs_after_requeue or recurs_on_only_node:
         since = f" since step {current.newest}, which may have been the final step" if current.newest else ""
-        why = f"{len(repeats)} attempts failed with the same error and made no progress{since}"
-        return Decision(next=Next.NEVER, why=why)
+        return f"{len(repeats)} attempts failed with the same error and made no progress{since}"
 
     if current.cause in SETUP_CAUSES and not run_has_trained:
-        return Decision(next=Next.NEVER, why="every attempt would fail the same way")
+        return "every attempt would fail the same way"
+    return ""
 
-    delay = BACKOFF_SECONDS[min(len(streak), len(BACKOFF_SECONDS)) - 1]
-    if is_bad_node and any(failure.host == current.host and failure.cause is current.cause for failure in streak[1:]):
-        delay = UNHEALTHY_NODE_BACKOFF_SECONDS
 
-    if node_failures <= max_restarts and not is_bad_node:
-        return Decision(next=Next.HERE, why=f"restart {node_failures} of {max_restarts} on {current.host}", pause=delay)
-    if not (run_has_trained or is_bad_node):
-        why = f"{node_failures} failures before any replica group completed a step; fix the error and resubmit"
-        return Decision(next=Next.NEVER, why=why)
-
-    if requeues < max_requeues:
-        why = f"{current.host} is unusable" if is_bad_node else f"{node_failures} failures on {current.host}"
-        return Decision(next=Next.ELSEWHERE, why=why, pause=delay)
-    return Decision(next=Next.NEVER, why=f"no progress after {requeues} requeues; see TFT_RESTARTS and TFT_REQUEUES")
+def backoff_seconds(streak: Sequence[FailureRecord]) -> float:
+    """Return the delay before the next attempt. ``streak`` is from `failures_since_progress`."""
+    current, *earlier = streak
+    has_recurred_here = any(failure.host == current.host and failure.cause is current.cause for failure in earlier)
+    if current.cause in BAD_NODE_CAUSES and has_recurred_here:
+        return UNHEALTHY_NODE_BACKOFF_SECONDS
+    return BACKOFF_SECONDS[min(len(streak), len(BACKOFF_SECONDS)) - 1]
 
 
 def failures_since_progress(history: Sequence[FailureRecord], current: FailureRecord) -> list[FailureRecord]:
@@ -193,7 +218,8 @@ def step_failed_again_after_requeue(streak: Sequence[FailureRecord]) -> bool:
     """
     current, *earlier = streak
     reached_step = 0 < current.newest <= current.step
-    return reached_step and any(failure.next is Next.ELSEWHERE and failure.step == current.step for failure in earlier)
+    requeued_steps = {failure.step for failure in earlier if failure.next is Next.ELSEWHERE}
+    return reached_step and current.step in requeued_steps
 
 
 def failures_with_same_error(streak: Sequence[FailureRecord]) -> list[FailureRecord]:
@@ -206,12 +232,10 @@ def failures_with_same_error(streak: Sequence[FailureRecord]) -> list[FailureRec
 
 
 def counts_against_node(failure: FailureRecord, current: FailureRecord) -> bool:
-    """Return True if ``failure`` counts toward the restart limit of the node on which ``current`` occurred.
-
-    It must have occurred on that node, and either within ten minutes before ``current`` or with no progress since.
-    """
+    """Return True if ``failure`` counts toward the restart limit of the node on which ``current`` occurred."""
     no_progress = failure.newest == current.newest
-    return failure.host == current.host and (no_progress or current.t - failure.t < NODE_FAILURE_WINDOW_SECONDS)
+    is_recent = current.t - failure.t < NODE_FAILURE_WINDOW_SECONDS
+    return failure.host == current.host and (no_progress or is_recent)
 
 
 # -- Progress derived from a group's events ------------------------------------------------------
@@ -271,12 +295,13 @@ def load_failures(lease_dir: Path) -> list[FailureRecord]:
     """
     failures: list[FailureRecord] = []
     with contextlib.suppress(OSError):
-        attempts = [
-            name.removeprefix(RECORD_PREFIX) for name in os.listdir(lease_dir) if name.startswith(RECORD_PREFIX)
-        ]
-        for attempt in sorted(map(int, attempts), reverse=True):
+        names = [name for name in os.listdir(lease_dir) if name.startswith(RECORD_PREFIX)]
+        attempts = [int(name.removeprefix(RECORD_PREFIX)) for name in names]
+        for attempt in sorted(attempts, reverse=True):
             fields = json.loads((lease_dir / f"{RECORD_PREFIX}{attempt}").read_text())
-            failure = FailureRecord(**{**fields, "cause": Cause[fields["cause"]], "next": Next[fields["next"]]})
+            fields["cause"] = Cause[fields["cause"]]
+            fields["next"] = Next[fields["next"]]
+            failure = FailureRecord(**fields)
             if failure.next is Next.NEVER:
                 break
             failures.insert(0, failure)
