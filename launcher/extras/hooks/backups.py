@@ -23,12 +23,18 @@ from pathlib import Path
 from launcher.extras.hooks.file_systems import NFS_TYPES, file_system_of
 from launcher.extras.hooks.saved_files import files_in
 
-#: The backup root in the run directory. It also holds rolled-back files, and a marker if the disk has been full.
-BACKUP_ROOT, INCOMPLETE_DIR, DISK_FULL_MARKER = "kept", "incomplete", "no-room"
+#: The backup root in the run directory.
+BACKUP_ROOT = "kept"
+#: Directory in the backup root that holds rolled-back files.
+INCOMPLETE_DIR = "incomplete"
+#: File in the backup root that exists if the disk has been full.
+DISK_FULL_MARKER = "no-room"
 #: Suffix of the backup of a checkpoint that existed before an attempt trained from scratch.
 PRE_ATTEMPT_SUFFIX = "-before"
-#: Symlink targets that take the place of a backup: the path did not exist, or it was not backed up.
-CREATED, NOT_LINKED = "nothing-was-here", "no-second-name"
+#: Symlink target that takes the place of a backup if the path did not exist.
+CREATED = "nothing-was-here"
+#: Symlink target that takes the place of a backup if the path was not backed up.
+NOT_LINKED = "no-second-name"
 #: Prefix of the temporary directory in which a replacement file is written.
 TEMP_PREFIX = ".launcher-"
 

@@ -15,8 +15,10 @@ from launcher.extras.hooks.made_files import log_once
 from launcher.extras.hooks.saved_files import file_identity
 from launcher.extras.hooks.script_log import log
 
-#: The time budget for copies starts at this value, and grows by this fraction of the time that passes.
-INITIAL_BUDGET_SECONDS, BUDGET_FRACTION = 10.0, 0.01
+#: The initial time budget for copies.
+INITIAL_BUDGET_SECONDS = 10.0
+#: The budget grows by this fraction of the time that passes.
+BUDGET_FRACTION = 0.01
 #: The longest delay that copies add to one save. It is far below the timeouts of the other ranks' collectives.
 MAX_BUDGET_SECONDS = 60.0
 #: The duration of a copy is extrapolated once it has run for this long.

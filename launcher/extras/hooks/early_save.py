@@ -22,12 +22,17 @@ from launcher.extras.hooks.hook_config import HookConfig
 from launcher.extras.hooks.script_log import errors_logged
 from launcher.extras.hooks.step_counter import StepCounter, default_store_and_size
 
-#: Files in the ranks directory: the launcher's request, and rank 0's two possible responses.
-REQUEST_FILE, SAVED_FILE, NOT_SAVED_FILE = "save", "save.yes", "save.no"
+#: The launcher's request, a file in the ranks directory.
+REQUEST_FILE = "save"
+#: Rank 0's two possible responses, in the same directory.
+SAVED_FILE = "save.yes"
+NOT_SAVED_FILE = "save.no"
 #: Variable that gives the script the path of a file that exists while a save is due.
 SAVE_NOW_VARIABLE = "TFT_SAVE_NOW"
-#: Interval between checks for a request, and the initial number of steps that the ranks get to learn of it.
-POLL_INTERVAL_SECONDS, STEPS_AHEAD = 1.0, 4
+#: Interval between checks for a request.
+POLL_INTERVAL_SECONDS = 1.0
+#: The initial number of steps that the ranks get to learn of a request.
+STEPS_AHEAD = 4
 #: How long a rank waits to be stopped after saving. Any steps trained in that time would have to be repeated.
 POST_SAVE_WAIT_SECONDS = 20.0
 

@@ -41,11 +41,13 @@ from launcher.train.runtime import error_file, injected_faults
 from launcher.train.runtime.async_writer import AsyncAppender
 from launcher.train.runtime.debug_server import serve_debug_requests
 
-#: Name of the socket on which the launcher reports a client's pid, and the timeout for that query.
-PID_SOCKET, PID_TIMEOUT_SECONDS = "pids", 5.0
-#: Event kinds whose first occurrence is flushed synchronously, and the timeout for each flush. An immediate crash would
-#: otherwise lose them. Later steps never wait for the disk.
-FLUSHED_EVENTS, FLUSH_TIMEOUT_SECONDS = (StartEvent.KIND, CommitEvent.KIND), 5.0
+#: Name of the socket on which the launcher reports a client's pid.
+PID_SOCKET = "pids"
+PID_TIMEOUT_SECONDS = 5.0
+#: Event kinds whose first occurrence is flushed synchronously. An immediate crash would otherwise lose them. Later
+#: steps never wait for the disk.
+FLUSHED_EVENTS = (StartEvent.KIND, CommitEvent.KIND)
+FLUSH_TIMEOUT_SECONDS = 5.0
 #: The exception that torchrun raises after one of its ranks fails.
 TORCHRUN_ERROR_NAME = "ChildFailedError"
 

@@ -15,13 +15,18 @@ from pathlib import Path
 
 from launcher.extras.hooks.file_systems import file_system_of
 
-#: Suffixes of the record of an open save, the record of a completed save, and the list of temporary directories.
-SAVING_SUFFIX, SAVED_SUFFIX, TEMP_LIST_SUFFIX = ".saving", ".saved", ".parts"
+#: Suffix of the record of an open save.
+SAVING_SUFFIX = ".saving"
+#: Suffix of the record of a completed save.
+SAVED_SUFFIX = ".saved"
+#: Suffix of the list of temporary directories.
+TEMP_LIST_SUFFIX = ".parts"
 #: Suffix of a rank's `ExitRecord`.
 EXITED_SUFFIX = ".exited"
-#: Files in an attempt's directory: the latest checkpoint of earlier attempts, and the path of a loaded checkpoint
-#: that predates the run.
-RESUME_RECORD, LOADED_MARKER = "newest", "loaded"
+#: File in an attempt's directory that describes the latest checkpoint of earlier attempts.
+RESUME_RECORD = "newest"
+#: File in an attempt's directory with the path of a loaded checkpoint that predates the run.
+LOADED_MARKER = "loaded"
 CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp")
 #: The index that `torch.distributed.checkpoint` writes after all other files.
 DCP_METADATA = ".metadata"

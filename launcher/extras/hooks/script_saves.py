@@ -61,17 +61,27 @@ MAX_FILES = 1000
 ROOM_FACTOR = 1.1
 #: How Python, Rust and torch's C++ code report a full disk or an exceeded quota.
 NO_SPACE = re.compile(r"(Errno|os error) (28|122)\b|fail at inline_container")
-#: The paths that an audit event is about to modify. Removals relative to a directory descriptor come from
-#: `shutil.rmtree`, which has already reported the whole tree.
-MODIFIED_PATHS: dict[str, Callable[..., list[Any]]] = {
-    "os.mkdir": lambda path, *_: [] if os.path.exists(path) else [path],
-    "os.symlink": lambda target, path, *_: [path],
-    "os.rename": lambda old, new, *_: [old, new],
-    "os.remove": lambda path, folder=-1: [path] if folder == -1 and os.path.lexists(path) else [],
-    "shutil.rmtree": lambda path, folder=None: [path] if folder is None and os.path.lexists(path) else [],
-}
+#: The audit events that `_modified_paths` handles.
+MODIFYING_EVENTS = frozenset({"os.mkdir", "os.symlink", "os.rename", "os.remove", "shutil.rmtree"})
 #: The audit events that remove their first path.
 REMOVING_EVENTS = ("os.rename", "os.remove", "shutil.rmtree")
+
+
+def _modified_paths(event: str, details: tuple[Any, ...]) -> list[Any]:
+    """Return the paths that an audit event is about to modify.
+
+    Removals relative to a directory descriptor come from `shutil.rmtree`, which has already reported the whole tree.
+    """
+    match (event, *details):
+        case ("os.mkdir", path, *_):
+            return [] if os.path.exists(path) else [path]
+        case ("os.symlink", _, path, *_):
+            return [path]
+        case ("os.rename", old, new, *_):
+            return [old, new]
+        case ("os.remove", path, -1) | ("shutil.rmtree", path, None) | ("os.remove" | "shutil.rmtree", path):
+            return [path] if os.path.lexists(path) else []
+    return []
 
 
 class SaveTracker:
@@ -353,9 +363,9 @@ class SaveTracker:
         """
         if getattr(self._in_hook, "active", False):
             return
-        if event in MODIFIED_PATHS:
+        if event in MODIFYING_EVENTS:
             with self._hook_scope(f"track {event}"):
-                paths = [resolve_parent(os.fsdecode(path)) for path in MODIFIED_PATHS[event](*details)]
+                paths = [resolve_parent(os.fsdecode(path)) for path in _modified_paths(event, details)]
                 # An empty directory has no files to back up. If the script recreates it, a rollback must keep it.
                 if event == "shutil.rmtree" and paths and not any(files_in(paths[0])):
                     current_writer().removed_dirs.update(paths)
@@ -364,52 +374,75 @@ class SaveTracker:
                     self._on_change(paths, is_folder=event == "os.mkdir", removed=removed)
         elif event == "open" and not isinstance(details[0], int):
             is_write = opens_empty(*details)
-            if is_write or (
-                not self._steps.local_step and (self._previous_checkpoint.step or may_be_checkpoint(details[0]))
-            ):
+            if is_write or self._may_load_checkpoint(details[0]):
                 with self._hook_scope(f"track {event}"):
                     path = os.path.realpath(os.fsdecode(details[0]))
-                    self._on_change([path], truncates=True) if is_write else self._on_read(path)
+                    if is_write:
+                        self._on_change([path], truncates=True)
+                    else:
+                        self._on_read(path)
+
+    def _may_load_checkpoint(self, path: Any) -> bool:
+        """Return True if reading ``path`` may be part of a resume, which happens before the first step."""
+        if self._steps.local_step:
+            return False
+        return bool(self._previous_checkpoint.step or may_be_checkpoint(path))
 
     def _on_change(
         self, paths: list[str], *, truncates: bool = False, is_folder: bool = False, removed: str = ""
     ) -> None:
         """Add ``paths`` to a save and back them up before they change, if they seem to belong to a checkpoint.
 
-        This may close the previous save and open a new one. Only a process that has run a step tracks saves. Before the
-        first step, this backs up the affected files of the previous attempt's checkpoint. A new path outside a save is
-        remembered, because a checkpoint may yet be written into it. ``is_folder`` means that the script creates the
-        paths as directories, or saves a distributed checkpoint to them. ``removed`` is the path that the script deletes
-        or renames, if any.
+        Args:
+            truncates: Whether the script opens the paths to overwrite them.
+            is_folder: Whether the script creates the paths as directories, or saves a distributed checkpoint to them.
+            removed: The path that the script deletes or renames, if any.
         """
         writer = current_writer()
         if is_folder and not writer.removed_dirs.isdisjoint(paths):
             return  # The directory is not new: it existed, empty, before the script deleted it.
         if not self._steps.local_step:
-            for file in {file for path in paths for file in files_in(path)}.intersection(
-                self._previous_checkpoint.files
-            ):
-                if truncates:
-                    self._make_room(file)
-                self._back_up(file, PRE_ATTEMPT_SUFFIX, truncates=truncates)
-        for path in [path for path in paths if self._is_trainer and TEMP_PREFIX not in path]:
+            self._back_up_previous_checkpoint(paths, truncates=truncates)
+        if not self._is_trainer:
+            return
+
+        for path in paths:
+            if TEMP_PREFIX in path:
+                continue
             refresh_name(path)
             existing = [*itertools.islice(files_in(path), MAX_FILES)]
             if self._save and not writer.is_task and self._starts_next_save(self._save, path, is_folder=is_folder):
                 self._close_save()
             if writer in self._writers or self._opens_save(path, existing, truncates=truncates):
-                save = self._join_save(path)
-                self._changed.add(path)
-                self._note_sizes(existing)
-                if truncates:
-                    self._make_room(path)
-                if not is_inside(path, save.new):
-                    may_copy = truncates or self._is_worth_a_copy(path, existing, is_removed=path == removed)
-                    for file in existing or [path]:
-                        self._back_up(file, f"-{save.name}", truncates=truncates, may_copy=may_copy)
-                    save.new += [] if os.path.lexists(path) else [path]
-            elif not os.path.lexists(path) and len(created := self._created.setdefault(writer, [])) < MAX_FILES:
-                created.append(path)
+                self._add_to_save(path, existing, truncates=truncates, is_removed=path == removed)
+            elif not os.path.lexists(path):  # A checkpoint may yet be written into the new path.
+                created = self._created.setdefault(writer, [])
+                if len(created) < MAX_FILES:
+                    created.append(path)
+
+    def _back_up_previous_checkpoint(self, paths: list[str], *, truncates: bool) -> None:
+        """Protect the previous attempt's checkpoint from a script that changes ``paths`` before its first step."""
+        affected = {file for path in paths for file in files_in(path)}
+        for file in affected.intersection(self._previous_checkpoint.files):
+            if truncates:
+                self._make_room(file)
+            self._back_up(file, PRE_ATTEMPT_SUFFIX, truncates=truncates)
+
+    def _add_to_save(self, path: str, existing: list[str], *, truncates: bool, is_removed: bool) -> None:
+        """Record that the open save changes ``path``, and back up the ``existing`` files at that path."""
+        save = self._join_save(path)
+        self._changed.add(path)
+        self._note_sizes(existing)
+        if truncates:
+            self._make_room(path)
+        if is_inside(path, save.new):
+            return  # This save created the path, so there is no earlier version.
+
+        may_copy = truncates or self._is_worth_a_copy(path, existing, is_removed=is_removed)
+        for file in existing or [path]:
+            self._back_up(file, f"-{save.name}", truncates=truncates, may_copy=may_copy)
+        if not os.path.lexists(path):
+            save.new.append(path)
 
     def _is_worth_a_copy(self, path: str, existing: list[str], *, is_removed: bool) -> bool:
         """Guess whether a rollback may need ``path``, which the script is about to remove or to rename a file over.
@@ -515,8 +548,11 @@ class SaveTracker:
         writer = current_writer()
         if save := self._save:
             background = [other for other in self._writers if not other.runs_steps]
-            is_next = writer not in self._writers and not self._calls and not any(w.is_active for w in background)
-            is_next &= bool(background or not self._writers) and not is_inside(path, filter(awaits_metadata, save.new))
+            is_new_writer = writer not in self._writers and not self._calls
+            is_after_writes = is_new_writer and not any(other.is_active for other in background)
+            can_end_without_step = bool(background) or not self._writers
+            is_separate = can_end_without_step and not is_inside(path, filter(awaits_metadata, save.new))
+            is_next = is_after_writes and is_separate
             # The launcher removes the record when it commits a save that has been idle for long.
             if is_next or not os.path.exists(self._record_path(os.getpid(), SAVING_SUFFIX)):
                 self._close_save()
@@ -548,22 +584,22 @@ class SaveTracker:
             return False
         # The script creates a checkpoint directory, having just indexed the one that other processes wrote.
         indexed = [os.path.dirname(changed) for changed in self._changed if os.path.basename(changed) == DCP_METADATA]
-        is_older = save.at < self._steps.local_step + self._steps.backward_passes or not all(
-            is_inside(x, save.new) for x in indexed
-        )
-        return bool(indexed) and is_older and os.path.dirname(path) in self._roots and self._is_settled(save)
+        if not indexed:
+            return False
+        has_trained_since = save.at < self._steps.local_step + self._steps.backward_passes
+        is_older = has_trained_since or not all(is_inside(folder, save.new) for folder in indexed)
+        return is_older and os.path.dirname(path) in self._roots and self._is_settled(save)
 
     def _new_record(self) -> SaveRecord:
-        """Create and remember the record of a new save at the current step.
-
-        The step is 0 if this process trains but is not a rank, because it then trains some other model. The record is
-        not written to disk. Repeated saves at one step get consecutive `part` numbers.
-        """
+        """Create and remember the record of a new save at the current step, without writing it to disk."""
         at = self._steps.local_step + self._steps.backward_passes if self._is_trainer else 0
+        trains_other_model = not self._is_rank() and self._is_trainer
+        step = 0 if trains_other_model else (self._steps.global_step or resumed_step())
+        is_repeated_save = at != 0 and at == self._last_record.at
         self._last_record = SaveRecord(
-            step=self._steps.global_step or resumed_step() if self._is_rank() or not self._is_trainer else 0,
+            step=step,
             at=at,
-            part=self._last_record.part + 1 if at and at == self._last_record.at else 0,
+            part=self._last_record.part + 1 if is_repeated_save else 0,
             t=time.time(),
             loaded={} if self._record_counts[True] else self._loaded,
             weights=self._steps.weight_bytes,
@@ -652,7 +688,9 @@ class SaveTracker:
 
         ``stopped_at`` is when the process was signaled to stop, or 0. Its handler may have exited between two files.
         """
-        return self._save is not None and (self._has_failed or self._is_writing() or self._save.t < stopped_at)
+        if self._save is None:
+            return False
+        return self._has_failed or self._is_writing() or self._save.t < stopped_at
 
     def finish_save(self) -> bool:
         """Wait up to 10 minutes for the open save, close it even if unfinished, and return True if it is a checkpoint.

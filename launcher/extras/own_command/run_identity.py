@@ -52,26 +52,21 @@ def switch_to_job_code(env: Mapping[str, str]) -> None:
 
 
 def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
-    """Return the outputs directory, resolving ``configured`` against the job's submit directory where possible.
-
-    The working directory is used instead if TFT_OUTPUTS is set, if the job already has a run there, if the submit
-    directory is not writable, or if the command was run interactively or outside a job.
-    """
-    in_cwd, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
-    first_run = in_cwd.run_in_job_script(job, 1)
-    if (
-        env.get("TFT_OUTPUTS")
-        or not (job and submit_dir)
-        or os.isatty(0)
-        or (exists_in_listing(first_run.command_file) and not first_run.path.is_symlink())
-    ):
+    """Return the outputs directory, preferably in the job's submit directory, because a script may change directory."""
+    in_cwd = Outputs(configured)
+    submit_dir = env.get("SLURM_SUBMIT_DIR", "")
+    is_in_job_script = job and submit_dir and not os.isatty(0)
+    if env.get("TFT_OUTPUTS") or not is_in_job_script:
         return in_cwd
+
+    first_run = in_cwd.run_in_job_script(job, 1)
+    has_run_in_cwd = exists_in_listing(first_run.command_file) and not first_run.path.is_symlink()
+    if has_run_in_cwd:
+        return in_cwd
+
     in_submit_dir = Path(submit_dir, configured)
-    return (
-        Outputs(in_submit_dir)
-        if os.access(in_submit_dir if in_submit_dir.exists() else submit_dir, os.W_OK)
-        else in_cwd
-    )
+    is_writable = os.access(in_submit_dir if in_submit_dir.exists() else submit_dir, os.W_OK)
+    return Outputs(in_submit_dir) if is_writable else in_cwd
 
 
 def link_into_default_outputs(run: RunDir) -> None:

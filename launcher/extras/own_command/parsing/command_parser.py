@@ -33,9 +33,10 @@ WRAPPER_PROGRAMS = (
 )
 #: Programs that submit a separate job.
 SUBMIT_PROGRAMS = ("sbatch", "salloc")
-#: Programs that run a command in a container, and the equivalent srun flag. They may be installed only on
-#: the compute nodes.
-APPTAINER_PROGRAMS, PYXIS_IMAGE_FLAG = ("apptainer", "singularity"), "--container-image"
+#: Programs that run a command in a container. They may be installed only on the compute nodes.
+APPTAINER_PROGRAMS = ("apptainer", "singularity")
+#: The srun flag that runs a command in a container.
+PYXIS_IMAGE_FLAG = "--container-image"
 #: Programs that start processes on other nodes.
 MULTI_NODE_LAUNCHERS = ("srun", "mpirun", "mpiexec")
 #: Flags that change the working directory inside a container.
@@ -84,9 +85,8 @@ def settings_from_command(
         raise UsageError(f"program not found: {words[0]}; {_missing_program_hint(words[0])}")
 
     size = parse_command_size(words, env)
-    is_container_path = is_containerized and (
-        os.path.isabs(size.script) or any(word.startswith(WORKDIR_FLAGS) for word in words)
-    )
+    sets_workdir = any(word.startswith(WORKDIR_FLAGS) for word in words)
+    is_container_path = is_containerized and (os.path.isabs(size.script) or sets_workdir)
     if size.script and not is_container_path and not Path(size.script).is_file():
         raise UsageError(f"script not found: {size.script!r} in {Path.cwd()}; use a path relative to this directory")
     return {
@@ -141,7 +141,9 @@ def rank_launcher_index(words: Sequence[str]) -> int | None:
         name = os.path.basename(word)
         rest = words[index + 1 : index + 3]
         is_module = rest in (["-m", "torch.distributed.run"], ["-m", "torch.distributed.launch"])
-        if name == "torchrun" or (name == "accelerate" and rest[:1] == ["launch"]) or (is_python(name) and is_module):
+        is_torchrun = name == "torchrun" or (is_python(name) and is_module)
+        is_accelerate = name == "accelerate" and rest[:1] == ["launch"]
+        if is_torchrun or is_accelerate:
             return index
     return None
 
@@ -215,8 +217,9 @@ def read_command_script(words: Sequence[str]) -> str:
 def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
     """Return the size set by torchrun's arguments and ``PET_*`` variables, or raise `UsageError` if invalid."""
     flags = ParsedFlags.parse(words)
-    if empty := [name for name, text in flags.values.items() if not text and name not in BOOLEAN_FLAGS]:
-        raise UsageError(f"torchrun's --{empty[0]}: expected one argument; check for an empty shell variable")
+    for name, text in flags.values.items():
+        if not text and name not in BOOLEAN_FLAGS:
+            raise UsageError(f"torchrun's --{name}: expected one argument; check for an empty shell variable")
     if not flags.program:
         raise UsageError(f"torchrun requires a script, as in `-- {EXAMPLE_COMMAND}`")
 
@@ -230,15 +233,13 @@ def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> Comman
     fewest_nodes = parse_positive_int(minimum, "torchrun's --nnodes") if minimum else 0
     if fewest_nodes > nodes:
         raise UsageError(f"torchrun's --nnodes is {minimum}:{maximum}; put the smaller number first")
-    ranks = flag_value("nproc-per-node")
-    return CommandSize(
-        nodes=nodes,
-        fewest_nodes=fewest_nodes,
-        ranks=None
-        if ranks in ("", *PER_DEVICE_NPROC_VALUES)
-        else parse_positive_int(ranks, "torchrun's --nproc-per-node"),
-        script="" if {"m", "module", "no-python"} & {*flags.values} else flags.program[0],
-    )
+    nproc = flag_value("nproc-per-node")
+    ranks = None
+    if nproc and nproc not in PER_DEVICE_NPROC_VALUES:
+        ranks = parse_positive_int(nproc, "torchrun's --nproc-per-node")
+    runs_python_file = {"m", "module", "no-python"}.isdisjoint(flags.values)
+    script = flags.program[0] if runs_python_file else ""
+    return CommandSize(nodes=nodes, fewest_nodes=fewest_nodes, ranks=ranks, script=script)
 
 
 def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
@@ -250,9 +251,10 @@ def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> Comm
     config: dict[str, Any] = {}
     cache = env.get("HF_HOME") or f"{env.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
     default_config = Path(cache, "accelerate/default_config.yaml").expanduser()  # Written by `accelerate config`.
-    if path := flags.get("config-file") or (
-        default_config if default_config.is_file() and "cpu" not in flags else None
-    ):
+    path = flags.get("config-file")
+    if not path and default_config.is_file() and "cpu" not in flags:
+        path = str(default_config)
+    if path:
         try:
             config = yaml.safe_load(Path(path).read_text()) or {}
         except (OSError, ValueError, yaml.YAMLError) as error:

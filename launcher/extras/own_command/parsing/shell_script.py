@@ -10,8 +10,10 @@ from dataclasses import dataclass
 
 from launcher.common.errors import UsageError
 
-#: Supported shells, and a pattern for the shebang line of a shell script.
-SHELLS, SHEBANG = ("bash", "sh", "zsh", "dash", "ksh"), re.compile(r"#!.*\b(?:ba|z|da|k)?sh\b")
+#: Supported shells.
+SHELLS = ("bash", "sh", "zsh", "dash", "ksh")
+#: Matches the shebang line of a shell script.
+SHEBANG = re.compile(r"#!.*\b(?:ba|z|da|k)?sh\b")
 #: Matches a line that starts processes on all nodes of a job. Inside quotes, the program name counts only where a
 #: command can start.
 MULTI_NODE_LAUNCH_PATTERN = re.compile(
@@ -75,12 +77,15 @@ class ParsedFlags:
         ``.py`` or ``.sh``.
         """
         values: dict[str, str] = {}
-        name = ""
+        name = ""  # The flag that is waiting for its value.
         for index, word in enumerate(words):
-            if flag := re.match(r"--([^=]+)(=?)(.*)|-(\w)()(.*)", word):
-                name = (flag[1] or SHORT_TO_LONG_FLAGS.get(flag[4], flag[4])).replace("_", "-")
-                values[name] = flag[3] or flag[6] or ""
-                name = "" if values[name] or flag[2] or name in BOOLEAN_FLAGS else name
+            if flag := re.match(r"--([^=]+)(=?)(.*)|-(\w)(.*)", word):
+                long_name, equals_sign, long_value, short_name, short_value = flag.groups(default="")
+                name = (long_name or SHORT_TO_LONG_FLAGS.get(short_name, short_name)).replace("_", "-")
+                values[name] = long_value or short_value
+                is_complete = values[name] or equals_sign or name in BOOLEAN_FLAGS
+                if is_complete:
+                    name = ""
             elif not name or word.endswith((".py", ".sh")):
                 return cls(values, words[index:])
             else:
@@ -97,14 +102,22 @@ class ParsedFlags:
 
         Totals are divided and rounded up. This raises `UsageError` if a node or task count is not a positive integer.
         """
-        tasks, tasks_per_node = self.number("ntasks"), self.number("ntasks-per-node")
-        nodes = self.number("nodes") or -(-tasks // (tasks_per_node or tasks or 1)) or 1
-        tasks_per_node = tasks_per_node or -(-tasks // nodes)
+        tasks = self.number("ntasks")
+        tasks_per_node = self.number("ntasks-per-node")
+        nodes = self.number("nodes")
+        if not nodes:
+            nodes = _divide_rounding_up(tasks, tasks_per_node) if tasks and tasks_per_node else 1
+        if not tasks_per_node:
+            tasks_per_node = _divide_rounding_up(tasks, nodes)
         shares = {"gpus-per-node": 1.0, "gres": 1.0, "gpus": 1 / nodes, "gpus-per-task": tasks_per_node or 1}
         for name in shares:
             if match := name in self.values and GPU_COUNT_PATTERN.search(f"{name}={self.values[name]}"):
                 return nodes, tasks_per_node, math.ceil(int(match[1] or 1) * shares[name])
         return nodes, tasks_per_node, 0
+
+
+def _divide_rounding_up(total: int, divisor: int) -> int:
+    return (total + divisor - 1) // divisor
 
 
 def parse_positive_int(text: str, flag: str) -> int:
@@ -127,6 +140,10 @@ def override_flags(words: Sequence[str], flags: Mapping[str, str]) -> list[str]:
 
     names = {name.replace("_", "-") for name in flags}
     wrapper_args = words[: len(words) - len(ParsedFlags.parse(words).program)]
-    values = {index + 1 for index, word in enumerate(wrapper_args) if is_overridden(word) and "=" not in word}
-    kept = [word for index, word in enumerate(wrapper_args) if index not in values and not is_overridden(word)]
+    kept = []
+    is_overridden_value = False
+    for word in wrapper_args:
+        if not is_overridden(word) and not is_overridden_value:
+            kept.append(word)
+        is_overridden_value = is_overridden(word) and "=" not in word
     return [*(f"--{name}={text}" for name, text in flags.items()), *kept, *words[len(wrapper_args) :]]

@@ -46,7 +46,8 @@ HOOKS_SITE_DIR = Path(__file__).parents[3] / "extras" / "hooks" / "site"
 #: Mount point of the ranks' socket directory in an Apptainer container, which may have a private /dev/shm.
 CONTAINER_SOCKETS_DIR = "/tft-sockets"
 #: Prefixes of the launcher's and torchft's environment variables.
-LAUNCHER_ENV_PREFIX, TORCHFT_ENV_PREFIX = "TFT_", "TORCHFT_"
+LAUNCHER_ENV_PREFIX = "TFT_"
+TORCHFT_ENV_PREFIX = "TORCHFT_"
 #: Matches the variables that torchft, and scripts that use it, read.
 TORCHFT_ENV_PATTERN = re.compile(
     r"TORCHFT_\w+|REPLICA_GROUP_ID|NUM_REPLICA_GROUPS|JOB_ID|http_proxy|RUST_\w+|TORCH_NCCL_ENABLE_MONITORING|\w+_DUMP_ON_TIMEOUT"

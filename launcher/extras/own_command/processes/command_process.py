@@ -1,7 +1,8 @@
 """Start, inspect and stop the user's command on one node.
 
 The command starts the ranks itself, so the launcher finds them through the records that the hooks write
-(see `launcher/extras/hooks`).
+(see `launcher/extras/hooks`). Ranks on other nodes are inspected through one watcher process per node
+(`node_watcher.py`). A failure is attributed to the node of the rank that caused it, normally the first rank to fail.
 """
 
 from __future__ import annotations
@@ -69,9 +70,10 @@ MIN_BUSY_CPU_FRACTION = 0.05
 REMOTE_STARTERS = {"srun", "mpirun", "mpiexec", "prterun", "orterun", "ssh"}
 #: Interval between checks for tasks that have died.
 SRUN_POLL_INTERVAL_SECONDS = 0.5
-#: After a task dies, the attempt fails once the survivors have been idle for the first duration. Survivors that are
-#: still working after the second duration are left to the regular hang detection.
-STALL_TIMEOUT_SECONDS, SURVIVOR_WATCH_SECONDS = 5.0, 60.0
+#: After a task dies, the attempt fails once the survivors have been idle for this long.
+STALL_TIMEOUT_SECONDS = 5.0
+#: Survivors that are still working after this time are left to the regular hang detection.
+SURVIVOR_WATCH_SECONDS = 60.0
 #: Tasks that exit within this time after a stop signal are expected to exit, and the others may still be saving.
 STOP_SIGNAL_WINDOW_SECONDS = 300.0
 
@@ -250,8 +252,12 @@ class CommandProcess(Ranks):
         record = ranks.get(rank, RankRecord(pid=exited.pid, own_pid=exited.pid))
         status = unwrap_exit_code(log.with_suffix(".error"), record.own_pid, exited.status)
         is_local = exited.node in ("", self._node)
-        # This node's OOM kill count does not apply to another node.
-        kills_before = -1 if exited.is_out_of_memory else self._initial_oom_kills if is_local else sys.maxsize
+        if exited.is_out_of_memory:
+            kills_before = -1  # Any count then indicates an OOM kill.
+        elif is_local:
+            kills_before = self._initial_oom_kills
+        else:
+            kills_before = sys.maxsize  # This node's OOM kill count does not apply to another node.
         failure = diagnose_rank_failure(
             log, record.pid or None, status, self._spec.node_label if is_local else exited.node, kills_before
         )

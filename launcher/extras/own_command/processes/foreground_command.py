@@ -25,8 +25,10 @@ from launcher.slurm.commands import Slurm
 SIGNAL_FORWARD_DELAY_SECONDS = 0.3
 #: Timeout for copying the remaining output after the command exits.
 OUTPUT_DRAIN_TIMEOUT_SECONDS = 5.0
-#: Capacity of a pipe, and the flag that makes ``tee(2)`` non-blocking.
-PIPE_BYTES, SPLICE_F_NONBLOCK = 1 << 16, 2
+#: Capacity of a pipe.
+PIPE_BYTES = 1 << 16
+#: The flag that makes ``tee(2)`` non-blocking.
+SPLICE_F_NONBLOCK = 2
 
 #: Prefixes of the names of MPI launchers.
 MPI_LAUNCHERS = ("mpirun", "mpiexec", "prterun", "orterun")

@@ -18,8 +18,9 @@ LOSS_PATTERN = re.compile(
 EVAL_PATTERN = re.compile(rb"(?<!\w)(?:val|valid|validation|test|testing|eval|evaluation|dev)(?!\w)", re.IGNORECASE)
 #: Matches a line break between a loss label and its value, as in a narrow column of a progress bar.
 WRAPPED_LOSS_PATTERN = re.compile(rb"(loss\w*:) *\r?\n +(?=\S+ *$)", re.IGNORECASE | re.MULTILINE)
-#: Line breaks, including the carriage returns of progress bars, and ANSI color codes.
-LINE_BREAK_PATTERN, ANSI_COLOR_PATTERN = re.compile(rb"[\r\n]+"), re.compile(rb"\x1b\[[\d;]*m")
+#: Line breaks, including the carriage returns of progress bars.
+LINE_BREAK_PATTERN = re.compile(rb"[\r\n]+")
+ANSI_COLOR_PATTERN = re.compile(rb"\x1b\[[\d;]*m")
 #: Number of bytes to read from the end of the log.
 TAIL_BYTES = 1 << 16
 

@@ -22,7 +22,8 @@ FATAL_OUTPUT = re.compile(
     r"|^\S+\.py: error: |(?:Segmentation fault|Killed|Aborted|Illegal instruction|Bus error) .*\bpython"
 )
 #: A command that keeps running for longer than this after a crash, or prints more lines, did its work by other means.
-AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
+AFTERMATH_SECONDS = 60.0
+AFTERMATH_LINES = 5
 
 
 def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:

@@ -32,11 +32,14 @@ from launcher.extras.hooks.rank_records import ENDED_SUFFIX, read_records
 from launcher.node.hangs import rank_stacks
 from launcher.node.hangs.rank_stacks import RankProcess
 
-REQUEST_PREFIX, RESPONSE_PREFIX = "request-", "response-"
+REQUEST_PREFIX = "request-"
+RESPONSE_PREFIX = "response-"
 #: Empty file that shows that a watcher has started on the node.
 STARTED_MARKER = "watcher"
-#: Intervals at which the watcher polls for requests and the launcher for a response.
-REQUEST_POLL_SECONDS, RESPONSE_POLL_SECONDS = 0.5, 0.1
+#: Interval at which the watcher polls for requests.
+REQUEST_POLL_SECONDS = 0.5
+#: Interval at which the launcher polls for a response.
+RESPONSE_POLL_SECONDS = 0.1
 
 
 def send_request(folder: Path, request: Mapping[str, Any], timeout: float) -> dict[str, Any] | None:

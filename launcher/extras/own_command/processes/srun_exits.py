@@ -19,7 +19,8 @@ TASK_FAILED = re.compile(r"srun: error: ([^\s:]+): tasks? ([\d,-]+): (.+?)(?: \(
 TEARDOWN = re.compile(r"srun: (?:.*Terminating (?:StepId|job step)|forcing job termination|Job step aborted)")
 #: Exits within this time after such a message are attributed to the teardown. Slurm's default KillWait is 30 s.
 TEARDOWN_WINDOW_SECONDS = 35.0
-EXIT_CODE_PREFIX, OUT_OF_MEMORY = "Exited with exit code ", "Out Of Memory"
+EXIT_CODE_PREFIX = "Exited with exit code "
+OUT_OF_MEMORY = "Out Of Memory"
 STATUS_BY_MESSAGE = {signal.strsignal(number): -number for number in signal.Signals} | {OUT_OF_MEMORY: -signal.SIGKILL}
 #: Longest partial line that is kept between reads. A progress bar may never end its line.
 MAX_LINE_BYTES = 4096

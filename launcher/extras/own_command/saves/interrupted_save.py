@@ -23,8 +23,9 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.events.event_types import IncompleteEvent
@@ -90,6 +91,21 @@ class SaveVerdict(enum.Enum):
     ROLL_BACK = enum.auto()
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SaveEvidence:
+    """What the files on disk show about an open save."""
+
+    save: SaveRecord
+    written: Roles
+    unfinished: Collection[str]
+    """The truncated files, and the targets of save calls that had not returned."""
+    unfinished_parts: set[str]
+    """The path patterns of the unfinished files, except for copies of the best model."""
+    previous: Roles
+    """The files of the checkpoint that this save succeeds, which are empty if none was found."""
+    has_full_checkpoint: bool
+
+
 def prepare_attempt(run: RunDir, replica: int, attempt: int) -> None:
     """Resolve the saves that earlier attempts left open, and record the checkpoint that ``attempt`` resumes from.
 
@@ -151,30 +167,22 @@ def resolve_open_saves(run: RunDir, replica: int, attempt: int, alert_attempt: i
         (number, save) for number in range(1, attempt) for save in read_saves(run.rank_log_dir(replica, number))
     ]
     for earlier in range(attempt - 1, 0, -1):
-        saved_checkpoints.remove_outdated_records(run.rank_log_dir(replica, earlier))
-        temp_dirs = pending_temp_dirs(run.rank_log_dir(replica, earlier))
-        unfinished = set[str]()  # The targets of save calls that had not returned.
-        for file in [file for temp_dir in temp_dirs for file in temp_dir.iterdir()]:
-            os.truncate(file, 0)  # Free the space, but keep the evidence until the save is resolved.
-            unfinished.add(str(file.parents[1] / file.name))
-        for save in reversed(read_saves(run.rank_log_dir(replica, earlier), is_open=True)):
-            history = [other for number, other in completed if (number, other.t) < (earlier, save.t)]
-            # If this save ran in the background, a later one may already have completed. Skip that save's files.
-            newer = {
-                file for number, other in completed if (number, other.t) > (earlier, save.t) for file in other.files
-            }
+        rank_dir = run.rank_log_dir(replica, earlier)
+        saved_checkpoints.remove_outdated_records(rank_dir)
+        temp_dirs = pending_temp_dirs(rank_dir)
+        unfinished = truncate_temp_files(temp_dirs)
+        for save in reversed(read_saves(rank_dir, is_open=True)):
+            history, newer_files = split_history(completed, earlier, save)
             folders = backup_dirs(run.path, f"{replica}-{earlier}-{save.name}")
-            backups = {path: backup for path, backup in list_backups(folders).items() if path not in newer}
-            verdict, incomplete = SaveVerdict.COMMIT, dict[str, str]()
-            if not saved_checkpoints.was_finished_by_ranks(run.rank_log_dir(replica, earlier), save):
+            backups = {path: backup for path, backup in list_backups(folders).items() if path not in newer_files}
+            if saved_checkpoints.was_finished_by_ranks(rank_dir, save):
+                verdict = SaveVerdict.COMMIT
+            else:
                 verdict, incomplete = resolve_files(run, earlier, save, backups, unfinished, history)
-            for path, moved_to in incomplete.items():
-                record_event(
-                    run.events(replica),
-                    IncompleteEvent(what=path, place=moved_to),
-                    replica=replica,
-                    attempt=alert_attempt,
-                )
+                for path, moved_to in incomplete.items():
+                    event = IncompleteEvent(what=path, place=moved_to)
+                    record_event(run.events(replica), event, replica=replica, attempt=alert_attempt)
+
             if verdict is SaveVerdict.COMMIT:
                 saved_checkpoints.commit_save(run, replica, earlier, save)
             else:
@@ -183,8 +191,36 @@ def resolve_open_saves(run: RunDir, replica: int, attempt: int, alert_attempt: i
             remove_backups(folders)
         for temp_dir in temp_dirs:
             shutil.rmtree(temp_dir, ignore_errors=True)
-        for listing in run.rank_log_dir(replica, earlier).glob(f"*{TEMP_LIST_SUFFIX}"):
+        for listing in rank_dir.glob(f"*{TEMP_LIST_SUFFIX}"):
             listing.unlink()
+
+
+def truncate_temp_files(temp_dirs: Collection[Path]) -> set[str]:
+    """Free the space of the save calls that had not returned, and return their targets.
+
+    The empty files remain as evidence until the save is resolved.
+    """
+    files = [file for temp_dir in temp_dirs for file in temp_dir.iterdir()]
+    for file in files:
+        os.truncate(file, 0)
+    return {str(file.parents[1] / file.name) for file in files}
+
+
+def split_history(
+    completed: Sequence[tuple[int, SaveRecord]], attempt: int, save: SaveRecord
+) -> tuple[list[SaveRecord], set[str]]:
+    """Return the completed saves before ``save``, and the files of those after it, which a rollback must not touch.
+
+    If ``save`` ran in the background, a later one may already have completed. ``completed`` has each save's attempt.
+    """
+    history = []
+    newer_files = set[str]()
+    for other_attempt, other in completed:
+        if (other_attempt, other.t) < (attempt, save.t):
+            history.append(other)
+        elif (other_attempt, other.t) > (attempt, save.t):
+            newer_files.update(other.files)
+    return history, newer_files
 
 
 def resolve_files(
@@ -214,43 +250,77 @@ def resolve_files(
     is_partial = verdict is SaveVerdict.ROLL_BACK or lacks_files(written, previous)
     is_best = best_copy_filter(written, truncated, history)
     lost = lost_files(previous or written, truncated, backups, is_best) if is_partial else []
-    suspects = lost
+    suspect = ""  # A file that stays in place, although it may not match the others.
     if lost:  # Restoring only the other files would produce a mixture of two steps.
-        undone = {path for path in undone if path not in backups or read_marker(backups[path]) == CREATED}
-        log_error(f"the ranks exited during a save, which cannot be rolled back because {lost[0]} has no backup")
+        undone = without_old_files(undone, backups)
+        suspect = lost[0]
+        log_error(f"the ranks exited during a save, which cannot be rolled back because {suspect} has no backup")
     elif verdict is SaveVerdict.ROLL_BACK:  # Store the verdict, because the rollback destroys the evidence.
-        replace(save, rolls_back=True).write(next(path for path in save.records if path.endswith(SAVING_SUFFIX)))
+        open_record = next(path for path in save.records if path.endswith(SAVING_SUFFIX))
+        replace(save, rolls_back=True).write(open_record)
         undone = touched
     elif verdict is SaveVerdict.UNDELETE:
-        renamed = {*map(file_identity, written)}
-        deleted = {path for path in backups if not os.path.lexists(path)}
-        undone |= {path for path in deleted if file_identity(backups[path]) not in renamed}
-        suspects = [file for file, role in written.items() if role != PLAIN]
-        log_error(f"the ranks exited during a save that deleted the latest checkpoint; {suspects[0]} stays in place")
-    elif written and (suspects := sorted(file for file in unfinished if not is_best(file))):
-        # The atomic write left no truncated file, so the script cannot notice that this part is missing or old.
-        log_error(f"the ranks exited while saving {suspects[0]}, which is now one save behind the other files")
+        undone |= deleted_files(written, backups)
+        suspect = tensor_files(written)[0]
+        log_error(f"the ranks exited during a save that deleted the latest checkpoint; {suspect} stays in place")
+    elif written:
+        # An atomic write leaves no truncated file, so the script cannot notice that this part is missing or old.
+        suspect = min((file for file in unfinished if not is_best(file)), default="")
+        if suspect:
+            log_error(f"the ranks exited while saving {suspect}, which is now one save behind the other files")
 
-    before = file_versions(undone)
-    moved = roll_back(run, attempt, save, backups, undone)
+    incomplete = roll_back_on_all_nodes(run, attempt, save, backups, undone)
+    if suspect:
+        incomplete[suspect] = ""
+    return verdict, incomplete
+
+
+def roll_back_on_all_nodes(
+    run: RunDir, attempt: int, save: SaveRecord, backups: Mapping[str, str], paths: Collection[str]
+) -> dict[str, str]:
+    """Call `roll_back`, log its result, and return that result once every node sees the changes."""
+    before = file_versions(paths)
+    moved = roll_back(run, attempt, save, backups, paths)
     for path, moved_to in moved.items():
         log_error(f"the ranks exited while saving {path}; moved it to {moved_to}")
-    if save.rolls_back or file_versions(undone) != before:  # An earlier launcher may have been killed while it waited.
-        wait_for_caches(undone)
-    return verdict, moved | dict.fromkeys(suspects[:1], "")
+    if save.rolls_back or file_versions(paths) != before:  # An earlier launcher may have been killed while it waited.
+        wait_for_caches(paths)
+    return moved
+
+
+def tensor_files(roles: Roles) -> list[str]:
+    return [file for file, role in roles.items() if role != PLAIN]
+
+
+def has_backup(file: str, backups: Mapping[str, str]) -> bool:
+    """Return True if the previous version of ``file`` can be restored."""
+    return file in backups and is_restorable(backups[file])
+
+
+def without_old_files(paths: Collection[str], backups: Mapping[str, str]) -> set[str]:
+    """Return the ``paths`` that did not exist before the save."""
+    old = {path for path in backups.keys() & paths if read_marker(backups[path]) != CREATED}
+    return set(paths) - old
+
+
+def deleted_files(written: Roles, backups: Mapping[str, str]) -> set[str]:
+    """Return the paths that a save deleted, but not those that it only renamed."""
+    renamed = {*map(file_identity, written)}
+    missing = {path for path in backups if not os.path.lexists(path)}
+    return {path for path in missing if file_identity(backups[path]) not in renamed}
 
 
 def best_copy_filter(written: Roles, unfinished: Collection[str], history: Sequence[SaveRecord]) -> PathFilter:
     """Return `is_best_copy` for the tensor files of an open save and of all earlier saves."""
-    tensor_files = {*unfinished, *(file for file, role in written.items() if role != PLAIN)}
-    return partial(is_best_copy, tensor_files=tensor_files.union(*(earlier.files for earlier in history)))
+    current = {*unfinished, *tensor_files(written)}
+    return partial(is_best_copy, tensor_files=current.union(*(earlier.files for earlier in history)))
 
 
 def lost_files(
     checkpoint: Roles, truncated: Collection[str], backups: Mapping[str, str], is_best: PathFilter
 ) -> list[str]:
     """Return the tensor files of ``checkpoint``, and ``truncated`` files, that a save changed without a backup."""
-    needed = {*truncated, *(file for file, role in checkpoint.items() if role != PLAIN)}
+    needed = {*truncated, *tensor_files(checkpoint)}
     omitted = {path for path, backup in backups.items() if read_marker(backup) == NOT_LINKED}
     return sorted(file for file in needed & omitted if not is_best(file))
 
@@ -296,36 +366,80 @@ def judge_open_save(
     that had not returned.
     """
     written = classify_files(files, save.weights)
-    indexes = {f"{os.path.dirname(file)}/{DCP_METADATA}" for file in files if file.endswith(".distcp")}
-    has_empty_folder = any(map(awaits_metadata, {*save.new, *backups}))
-    if save.rolls_back or not indexes.issubset(files) or (not written and has_empty_folder):
+    if save.rolls_back or lacks_dcp_metadata(save, files, written, backups):
         return SaveVerdict.ROLL_BACK
-    # If an unfinished file's previous version was renamed, restoring that file alone would give one inode two names.
-    replaced = {file_identity(backups[file]) for file in unfinished if file in backups and is_restorable(backups[file])}
-    if not replaced.isdisjoint(map(file_identity, files)):
-        return SaveVerdict.ROLL_BACK
+    if renamed_previous_version(files, unfinished, backups):
+        return SaveVerdict.ROLL_BACK  # Restoring the unfinished file alone would give one inode two names.
+
     is_best = best_copy_filter(written, unfinished, history)
     # Renaming a checkpoint to `best.pt` is final, unless the script was killed while it wrote the replacement.
     if promoted := promoted_patterns(written, backups, is_best):
         unfinished = [file for file in unfinished if path_pattern(file) in promoted]
-    previous = previous_version(save, written, backups, history)
+    evidence = SaveEvidence(
+        save=save,
+        written=written,
+        unfinished=unfinished,
+        unfinished_parts={path_pattern(file) for file in unfinished if not is_best(file)},
+        previous=previous_version(save, written, backups, history),
+        has_full_checkpoint=has_new_full_checkpoint(written, backups),
+    )
+    if is_partial_save(evidence, backups):
+        return SaveVerdict.ROLL_BACK
+
+    protected = protected_files(evidence, is_best, history)
+    if deletes_latest(protected, written, backups, is_interrupted=bool(unfinished)):
+        may_be_usable = not unfinished and state_file_patterns(written)
+        return SaveVerdict.UNDELETE if may_be_usable else SaveVerdict.ROLL_BACK
+
+    looks_like_checkpoint = evidence.previous or evidence.has_full_checkpoint or not history
+    return SaveVerdict.COMMIT if looks_like_checkpoint else SaveVerdict.LEAVE
+
+
+def lacks_dcp_metadata(save: SaveRecord, files: Collection[str], written: Roles, backups: Mapping[str, str]) -> bool:
+    """Return True if the save started a distributed checkpoint, but did not write the index that completes it."""
+    indexes = {f"{os.path.dirname(file)}/{DCP_METADATA}" for file in files if file.endswith(".distcp")}
+    if not indexes.issubset(files):
+        return True
+    return not written and any(map(awaits_metadata, {*save.new, *backups}))
+
+
+def renamed_previous_version(files: Collection[str], unfinished: Collection[str], backups: Mapping[str, str]) -> bool:
+    """Return True if one of ``files`` is the previous version of an unfinished file, under a new name."""
+    replaced = {file_identity(backups[file]) for file in unfinished if has_backup(file, backups)}
+    return not replaced.isdisjoint(map(file_identity, files))
+
+
+def has_new_full_checkpoint(written: Roles, backups: Mapping[str, str]) -> bool:
+    """Return True if the save wrote a file with weights and optimizer state, rather than only renaming one."""
     old = {file_identity(backup) for backup in backups.values()}
-    has_full_checkpoint = any(role == FULL and file_identity(file) not in old for file, role in written.items())
-    # With nothing to compare with, any unfinished file may be a part of the checkpoint.
-    parts = {path_pattern(file) for file in unfinished if not is_best(file)}
-    if not previous and parts and (not has_full_checkpoint or parts & {*map(path_pattern, written)}):
-        return SaveVerdict.ROLL_BACK
+    return any(role == FULL and file_identity(file) not in old for file, role in written.items())
+
+
+def is_partial_save(evidence: SaveEvidence, backups: Mapping[str, str]) -> bool:
+    """Return True if the save lacks a part of its checkpoint, and a rollback would not make things worse."""
+    if evidence.unfinished_parts and not evidence.previous:
+        # With nothing to compare with, any unfinished file may be a part of the checkpoint.
+        has_unfinished_shard = not evidence.unfinished_parts.isdisjoint(map(path_pattern, evidence.written))
+        if has_unfinished_shard or not evidence.has_full_checkpoint:
+            return True
+    if not lacks_files(evidence.written, evidence.previous):
+        return False
+    if evidence.unfinished or evidence.save.read_only:
+        return True
     # An external program such as `rm` may have deleted the previous checkpoint. Then these files are all that is left.
-    if lacks_files(written, previous) and (unfinished or save.read_only or can_restore(previous, backups)):
-        return SaveVerdict.ROLL_BACK
-    # A save that can be resumed from may delete other checkpoints. Any other save must not delete the latest one.
-    # A copy of the best model does not stand in for a regular checkpoint that was still being written.
-    is_resumable = any(role in (FULL, OPTIMIZER) for file, role in written.items() if not (parts and is_best(file)))
-    known = [file for file, role in previous.items() if role != PLAIN and is_resumable]
-    known = known or [*save.loaded, *(file for earlier in history for file in earlier.files)]
-    if deletes_latest(known, written, backups, is_interrupted=bool(unfinished)):
-        return SaveVerdict.ROLL_BACK if unfinished or not state_file_patterns(written) else SaveVerdict.UNDELETE
-    return SaveVerdict.COMMIT if previous or has_full_checkpoint or not history else SaveVerdict.LEAVE
+    return can_restore(evidence.previous, backups)
+
+
+def protected_files(evidence: SaveEvidence, is_best: PathFilter, history: Sequence[SaveRecord]) -> list[str]:
+    """Return the files of earlier checkpoints whose latest version the save must not delete, oldest first."""
+    resumable = [file for file, role in evidence.written.items() if role in (FULL, OPTIMIZER)]
+    if evidence.unfinished_parts:
+        # A copy of the best model does not stand in for a regular checkpoint that was still being written.
+        resumable = [file for file in resumable if not is_best(file)]
+    own_series = tensor_files(evidence.previous)
+    if resumable and own_series:
+        return own_series  # A save that can be resumed from may delete other checkpoints.
+    return [*evidence.save.loaded, *(file for earlier in history for file in earlier.files)]
 
 
 def promoted_patterns(written: Roles, backups: Mapping[str, str], is_best: PathFilter) -> set[str]:
@@ -351,7 +465,7 @@ def previous_version(
         if earlier.nodes == save.nodes and is_same_series(written, roles):  # Fewer nodes write fewer shards.
             return roles
     # Fall back on what the script loaded, which may come from another run. safetensors loads without an audit event.
-    overwritten = {file: role for file, role in written.items() if file in backups and is_restorable(backups[file])}
+    overwritten = {file: role for file, role in written.items() if has_backup(file, backups)}
     loaded = {path_pattern(file): (file, role) for file, role in (overwritten | save.loaded).items()}
     roles = dict(loaded.values())
     return roles if OPTIMIZER in save.loaded.values() and is_same_series(written, roles) else {}
@@ -371,11 +485,12 @@ def deletes_latest(known: Sequence[str], written: Roles, backups: Mapping[str, s
     successors = {*map(path_pattern, written)}
     renamed = set() if is_interrupted else {*map(file_identity, written)}
     latest = {path_pattern(file): file for file in known}
-    return any(
-        pattern not in successors and not os.path.lexists(file) and file_identity(backups[file]) not in renamed
-        for pattern, file in latest.items()
-        if file in backups and is_restorable(backups[file])
-    )
+    for pattern, file in latest.items():
+        if not has_backup(file, backups) or pattern in successors:
+            continue
+        if not os.path.lexists(file) and file_identity(backups[file]) not in renamed:
+            return True
+    return False
 
 
 def roll_back(

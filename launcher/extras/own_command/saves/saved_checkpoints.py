@@ -82,9 +82,11 @@ def read_saves(folder: Path, *, is_open: bool = False) -> list[SaveRecord]:
         save.loaded |= part.loaded
         save.rolls_back |= part.rolls_back
         save.weights = max(save.weights, part.weights)
-    selected = [
-        save for save in saves.values() if is_open is any(path.endswith(SAVING_SUFFIX) for path in save.records)
-    ]
+    selected = []
+    for save in saves.values():
+        has_open_record = any(record.endswith(SAVING_SUFFIX) for record in save.records)
+        if has_open_record is is_open:
+            selected.append(save)
     return sorted(selected, key=lambda save: save.t)
 
 
@@ -135,8 +137,11 @@ def _locate_files(run: RunDir, replica: int, save: SaveRecord) -> dict[str, str]
     Files that are not found are omitted.
     """
     refresh(save.files)
-    parents = [Path(folder) for folder in {os.path.dirname(path) for path in save.files}]
-    siblings = [str(path) for folder in parents if folder.is_dir() for path in folder.iterdir() if path.is_file()]
+    parents = {os.path.dirname(path) for path in save.files}
+    siblings: list[str] = []
+    for parent in map(Path, parents):
+        if parent.is_dir():
+            siblings += [str(path) for path in parent.iterdir() if path.is_file()]
     backups = [path for folder in backup_dirs(run.path, f"{replica}[.-]*") for path in files_in(str(folder.resolve()))]
     candidates = defaultdict[str, list[str]](list)
     for path in [*siblings, *backups]:
@@ -147,8 +152,10 @@ def _locate_files(run: RunDir, replica: int, save: SaveRecord) -> dict[str, str]
     locations = dict[str, str]()
     for path, identity in save.files.items():
         others = [other for other in candidates[identity] if other not in save.files]
-        if path in candidates[identity] or others:
-            locations[path] = path if path in candidates[identity] else others[0]
+        if path in candidates[identity]:
+            locations[path] = path
+        elif others:
+            locations[path] = others[0]
     return locations
 
 
@@ -275,11 +282,15 @@ def commit_idle_and_prune_backups(run: RunDir, replica: int, attempt: int) -> No
     open_names = {
         f"{replica}-{attempt}-{save.name}" for save in read_saves(run.rank_log_dir(replica, attempt), is_open=True)
     }
-    is_closed = {
-        folder: not open_names.intersection([folder.name, folder.name.rpartition("-")[0]]) for folder in folders
-    }
-    remove_backups(folder for folder in folders if is_closed[folder] and PRE_ATTEMPT_SUFFIX not in folder.name)
-    if pre_attempt := [folder for folder in folders if PRE_ATTEMPT_SUFFIX in folder.name]:
+    pre_attempt = []
+    closed = []
+    for folder in folders:
+        if PRE_ATTEMPT_SUFFIX in folder.name:
+            pre_attempt.append(folder)
+        elif open_names.isdisjoint([folder.name, folder.name.rpartition("-")[0]]):
+            closed.append(folder)
+    remove_backups(closed)
+    if pre_attempt:
         latest = latest_save(run, replica, attempt + 1).checkpoint
         remove_backups(folder for folder in pre_attempt if not is_inside(latest, [str(folder.resolve())]))
 
