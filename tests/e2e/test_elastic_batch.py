@@ -23,10 +23,10 @@ from launcher.train.step.micro_batches import MicroBatchLoader
 
 original, original_join = MicroBatchLoader.iter_step, Membership.join
 
-def join(membership, step):
+def join(membership):
     while os.environ["TFT_ATTEMPT"] == "2" and not os.path.exists("smaller-steps"):
         time.sleep(0.1)
-    original_join(membership, step)
+    original_join(membership)
 
 def iter_step(batches, step, numbers):
     if os.environ["NUM_REPLICA_GROUPS"] == "3":

@@ -121,7 +121,7 @@ def run_rank(connection: Connection, run_dir: Path, rank: int, ranks: int, port:
     os.environ.update(
         {key: str(value) for key, value in rank_env.items()}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
     )
-    from launcher.train.loop import Trainer
+    from launcher.train.loop import build_trainer
     from launcher.train.runtime.recorder import Recorder
     from launcher.train.titan import ADAPTER
 
@@ -132,7 +132,7 @@ def run_rank(connection: Connection, run_dir: Path, rank: int, ranks: int, port:
     error = ""
     recorder = Recorder(f"{run_dir}.{rank}.jsonl", replica=0, rank=rank, attempt=1)
     try:
-        Trainer(config, recorder, ADAPTER, RankSettings.from_env()).run()
+        build_trainer(config, recorder, ADAPTER, RankSettings.from_env()).run()
     except BaseException:
         error = traceback.format_exc()
     recorder.flush()

@@ -11,9 +11,9 @@ import time
 from functools import partial
 from pathlib import Path
 
-from launcher.train import loop
 from launcher.train.exchange.group_network import GroupNetwork
 from launcher.train.membership import lateness
+from launcher.train.quorum.step_messages import InterGroupMessage
 from launcher.train.runtime.injected_faults import add_pre_hook
 from launcher.train.runtime.recorder import recorder
 from launcher.train.step import micro_batches
@@ -37,4 +37,4 @@ def stall(place: str) -> None:
 for name in ("data", "gil", "save"):
     add_pre_hook(micro_batches.MicroBatchLoader, "take", partial(stall, name))
 add_pre_hook(GroupNetwork, "flush", partial(stall, "exchange"))
-add_pre_hook(loop.InterGroupMessage, "all_reduce", partial(stall, "message"))
+add_pre_hook(InterGroupMessage, "all_reduce", partial(stall, "message"))

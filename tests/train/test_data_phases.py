@@ -27,10 +27,10 @@ Make = Callable[..., Any]
 def start(run: Submitted) -> Any:
     """Return the trainer of a submitted run, after it has loaded its checkpoint."""
     from launcher.train import titan
-    from launcher.train.loop import Trainer
+    from launcher.train.loop import build_trainer
 
     flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
-    return Trainer(
+    return build_trainer(
         titan.load_config(flags),
         flushing_recorder(Path(f"{run.name}.jsonl").absolute()),
         titan.ADAPTER,
@@ -73,7 +73,7 @@ def test_resume_with_new_seq_len_keeps_state_and_rejects_data_changed_after_subm
     trained.run()
     second = submit("--training.steps=6", "--training.seq_len=32", "--training.global_batch_size=4", resume=first.name)
     resumed = start(second)
-    assert resumed._manager.current_step() == STEPS
+    assert resumed.completed_steps == STEPS
     for resumed_tensor, trained_tensor in zip(resumed._model.state(), trained._model.state(), strict=True):
         assert resumed_tensor.shape != trained_tensor.shape or resumed_tensor.equal(trained_tensor), (
             "only the rotary embeddings depend on seq_len"

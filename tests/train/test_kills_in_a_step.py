@@ -27,8 +27,8 @@ KILL_POINTS = (
     "before all_reduce",
     "before commit",
     "after clip_gradients",
-    "before _after_step",  # The optimizer has just run.
-    "after _after_step",
+    "before after_step",  # The optimizer has just run.
+    "after after_step",
 )
 GROUPS, VICTIM = 3, 1
 

@@ -257,7 +257,7 @@ def test_embeddings_stay_tied_after_sharding_only_with_keep_embeddings_tied(
 
     instance = trainer("--model.sizes.tied_embeddings")
     samples = torch.from_numpy(instance._batches._samples.batch(0, 2))
-    instance._gradients.start_local_step()
+    instance._training_step._gradients.start_local_step()
     instance._model.forward_backward(samples, 100)  # The trainer removes and sums the gradients immediately.
     module = instance._model.module
     context = (

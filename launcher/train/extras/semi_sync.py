@@ -24,12 +24,12 @@ import itertools
 import math
 import time
 from collections.abc import Iterator
-from typing import Any
+from datetime import timedelta
 
 import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from launcher.common.events.event_types import LeaveEvent, ProgressEvent, WeightsEvent
+from launcher.common.events.event_types import ProgressEvent, WeightsEvent
 from launcher.common.protocol.exit_causes import Cause
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.torchft_adapter import (
@@ -39,17 +39,22 @@ from launcher.common.protocol.torchft_adapter import (
     read_sync_schedule,
 )
 from launcher.config.config_type import JobConfig
+from launcher.train.components import Components, RankComponents
+from launcher.train.gradients.gradient_sum import GradientSum
 from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import group_digest, weight_hash
-from launcher.train.loop import Trainer
+from launcher.train.loop import BuiltinStep, Trainer
 from launcher.train.membership.departure import Departure
+from launcher.train.membership.group_progress import Progress, set_step
 from launcher.train.membership.heal import transfer_timeout
-from launcher.train.membership.membership import Membership
+from launcher.train.membership.membership import Membership, join_run
 from launcher.train.quorum.collectives import StepFailedError, abort_step, gather_over_groups, max_over_ranks
 from launcher.train.quorum.manager import SingleGroupManager
+from launcher.train.quorum.step_manager import StepManager
 from launcher.train.quorum.step_messages import StepRequests
 from launcher.train.rank import run_is_cancelled
 from launcher.train.runtime.recorder import Recorder
+from launcher.train.synchronization import Synchronization
 from launcher.train.titan import TitanModel, build_semi_sync
 from launcher.train.titan_adapter import TitanAdapter
 
@@ -59,6 +64,34 @@ PROGRESS_INTERVAL_SECONDS = 2.0
 NUM_SAVERS = 2
 #: How often a group that has to leave tries a sync.
 MAX_TRIES_BEFORE_LEAVING = 3
+
+
+def build_trainer(
+    config: JobConfig,
+    recorder: Recorder,
+    titan: TitanAdapter[TitanModel],
+    settings: RankSettings,
+) -> Trainer:
+    """Build a trainer for LocalSGD or DiLoCo and join the run. This changes the ``auto`` transport in ``config``."""
+    if config.fault_tolerance.process_group == "auto":
+        # Only the per-step gradient exchange can detect that NCCL does not work.
+        config.fault_tolerance.process_group = "gloo"
+    components = RankComponents(
+        config,
+        recorder,
+        titan,
+        settings,
+        reducer_type=GradientSum,
+        non_finite_cause=Cause.NOT_FINITE,  # Only this group is affected, and it can restart and heal from the others.
+    )
+    progress = SyncProgress(components)
+    membership = join_run(components, progress)
+    return Trainer(
+        components,
+        membership,
+        training_step=BuiltinStep(components, membership),
+        sync=SemiSync(components, membership, progress),
+    )
 
 
 class WeightSynchronizer:
@@ -119,7 +152,7 @@ class WeightSynchronizer:
     def finish_sync(self, step: int) -> bool:
         """Wait for the sync and apply it as that of ``step``, or return False and change nothing if it has failed."""
         previous_count, count = self._manager.current_step(), self.count_syncs(step)
-        self._manager.load_state_dict({"step": count - 1, "batches_committed": 0})  # The commit adds 1.
+        set_step(self._manager, count - 1)  # The commit adds 1.
         if self.fragments:
             perform_fragment_sync(self.fragments[self._fragment_index])
         else:
@@ -130,7 +163,7 @@ class WeightSynchronizer:
 
         if self._manager.current_step() == count:
             return True
-        self._manager.load_state_dict({"step": previous_count, "batches_committed": 0})
+        set_step(self._manager, previous_count)
         return False
 
     # -- Global weights --------------------------------------------------------------------------
@@ -166,123 +199,120 @@ class WeightSynchronizer:
                 local_shard(weight).copy_(local_weight)
 
 
-class SemiSyncMembership(Membership):
-    """Membership of a group that trains independently between syncs. The torchft manager counts syncs, not steps."""
+class SyncProgress(Progress):
+    """The progress of a group that trains independently between syncs. The quorum's manager counts syncs, not steps."""
 
-    _syncs_every_step = False
+    syncs_every_step = False
+    can_load_before_joining = False
     synchronizer: WeightSynchronizer
-    """Set before the first quorum. Creating it requires the manager."""
+    """Set before the first quorum. torchft's LocalSGD and DiLoCo can only be created once the manager exists."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """Set up the membership with a local step counter, and defer loading a checkpoint until the first quorum."""
-        super().__init__(*args, **kwargs)
-        self.needs_state = True  # Defer loading: a checkpoint includes DiLoCo's state, which is created later.
+    def __init__(self, components: Components) -> None:
+        self._model = components.model
+        self._settings = components.settings
+        self._stop_request = components.stop_request
         self.local_manager = SingleGroupManager()
-        """Counts this group's local steps."""
+        """Counts and commits this group's local steps."""
         self.synced_step = 0
         """The latest step that was followed by a sync."""
-        self._reported_at = -math.inf
-        """Monotonic time of the latest progress event."""
 
-    def join(self, step: int) -> None:
-        """Join the run and, if NCCL is in use, make the manager use it for weight syncs.
-
-        The NCCL timeout is set long enough to transfer all of this rank's weights.
-        """
-        super().join(step)
-        if (group := self._network.nccl) is not None:
-            # The all-reduces of all weights are enqueued at once, and each one's timeout starts at that moment.
-            group.collective_timeout = max(self._timeout, transfer_timeout(map(local_shard, self._model.parameters())))
-            self._network.route_allreduces(over_nccl=True)
-
-    def _step_counters(self) -> list[int]:
-        return [*super()._step_counters(), self.local_manager.current_step(), self.synced_step]
-
-    def _set_step_counters(self, steps: list[int]) -> None:
-        super()._set_step_counters(steps)
-        _, own_step, self.synced_step = steps
-        self.local_manager.load_state_dict({"step": own_step})
-
-    def _may_abandon_quorum(self) -> bool:
-        """Keep waiting if the run is cancelled, because the other groups then join an early sync after their step."""
-        return self._stop_request.is_set and not run_is_cancelled(self._settings)
-
-    def abandon_sync_if_leaving(self) -> None:
-        """Set `is_cut_off` if this group has to leave. All ranks must call this."""
-        (must_leave,) = max_over_ranks(self._stop_request.is_set)
-        self.is_cut_off |= bool(must_leave)
-
-    def _weights_digest(self) -> int:
-        """Return a hash of the latest sync's step and of DiLoCo's global state. All ranks must call this."""
-        return group_digest(self._model.extra_state()) ^ self.synced_step
-
-    def _on_checkpoint_loaded(self, step: int) -> None:
-        """Adopt the checkpoint as the latest sync, but count it only after a commit, so that live weights win."""
-        super()._on_checkpoint_loaded(self.synchronizer.count_syncs(step) - 1)
-        self.set_synced_step(step)
-        self.synchronizer.save_as_global_weights()
+    @property
+    def local_step(self) -> int:
+        return self.local_manager.current_step()
 
     def set_synced_step(self, step: int) -> None:
         """Continue from ``step``, at which all groups have the same global weights."""
         self.synced_step = step
-        self.local_manager.load_state_dict({"step": step})
+        set_step(self.local_manager, step)
 
-    @property
-    def needs_first_commit(self) -> bool:
-        """True if the state comes from the seed or a checkpoint, and no quorum has committed it yet."""
-        return self.manager.current_step() < self.synchronizer.count_syncs(self.synced_step)
+    def needs_first_commit(self, manager: StepManager) -> bool:
+        """Return True if the state comes from the seed or a checkpoint, and no quorum has committed it yet."""
+        return manager.current_step() < self.synchronizer.count_syncs(self.synced_step)
 
-    def _quorum_step(self) -> int:
+    def weights_digest(self) -> int:
+        """Return a hash of the latest sync's step and of DiLoCo's global state. All ranks must call this."""
+        return group_digest(self._model.extra_state()) ^ self.synced_step
+
+    def quorum_step(self, manager: StepManager) -> int:
         """Return the step of the upcoming scheduled sync, or that of the state before its first commit."""
-        if self.needs_first_commit:
+        if self.needs_first_commit(manager):
             return self.synced_step
-        return self.manager.current_step() * self.synchronizer.interval_steps
+        return manager.current_step() * self.synchronizer.interval_steps
 
-    def on_step_committed(self, requests: StepRequests) -> None:
-        """Mark this group as having trained, and periodically record its progress on rank 0.
+    def counters(self, manager: StepManager) -> list[int]:
+        return [manager.current_step(), self.local_step, self.synced_step]
 
-        `needs_quorum` is cleared, unless ``requests`` contains a request to leave the run.
-        """
-        self._end_step(needs_quorum=bool(requests.leave))
-        if self._recorder.rank == 0 and time.monotonic() - self._reported_at >= PROGRESS_INTERVAL_SECONDS:
-            # Without these events, the monitor would treat a long period between syncs as a hang.
-            self._reported_at = time.monotonic()
-            self._recorder.record(ProgressEvent(titan_step=self.local_manager.current_step()))
+    def on_healed(self, manager: StepManager, counters: list[int]) -> None:
+        num_syncs, local_step, self.synced_step = counters
+        set_step(manager, num_syncs)
+        set_step(self.local_manager, local_step)
+
+    def on_checkpoint_loaded(self, manager: StepManager, step: int) -> None:
+        """Adopt the checkpoint as the latest sync, but count it only after a commit, so that live weights win."""
+        set_step(manager, self.synchronizer.count_syncs(step) - 1)
+        self.set_synced_step(step)
+        self.synchronizer.save_as_global_weights()
+
+    def may_abandon_quorum(self) -> bool:
+        """Keep waiting if the run is cancelled, because the other groups then join an early sync after their step."""
+        return self._stop_request.is_set and not run_is_cancelled(self._settings)
 
 
-class SemiSyncTrainer(Trainer):
-    """Runs the training loop on one rank of a replica group that trains independently between syncs."""
+class SemiSync(Synchronization):
+    """Synchronizes groups that train independently between syncs."""
 
-    _membership_type = SemiSyncMembership
-    _membership: SemiSyncMembership
-    _model: TitanModel
-    _non_finite_cause = Cause.NOT_FINITE
-    """A non-finite gradient affects only this group, which can restart and heal from the others."""
+    def __init__(
+        self,
+        components: RankComponents[TitanModel, GradientSum],
+        membership: Membership,
+        progress: SyncProgress,
+    ) -> None:
+        """Set up torchft's LocalSGD or DiLoCo for a group that has joined the run."""
+        self._membership = membership
+        self._manager = membership.manager
+        self._progress = progress
+        self._config = components.config
+        self._recorder = components.recorder
+        self._stop_request = components.stop_request
+        self._model = components.model
+        self._network = components.network
+        self._validation = components.validation
+        self._saves = components.saves
+        self._metrics = components.metrics
+        self._timer = components.timer
 
-    def __init__(self, config: JobConfig, recorder: Recorder, titan: TitanAdapter[Any], settings: RankSettings) -> None:
-        """Set up the trainer and the weight synchronizer, changing the ``auto`` transport in ``config`` to gloo."""
-        if config.fault_tolerance.process_group == "auto":
-            # Only the per-step gradient exchange can detect that NCCL does not work.
-            config.fault_tolerance.process_group = "gloo"
-        super().__init__(config, recorder, titan, settings)
-        method = build_semi_sync(config, self._membership.manager, self._model)
-        self._synchronizer = self._membership.synchronizer = WeightSynchronizer(method, self._model)
-        self._saves.allocate_staging()  # The state now includes DiLoCo's tensors.
         self._has_joined = False
         """True if this group has joined a quorum since it started."""
         self._is_saver = False
         """True if this group was among the first `NUM_SAVERS` members of its latest sync."""
-        if recorder.rank == 0:
-            recorder.record(ProgressEvent(joining=True))
+        self._reported_at = -math.inf
+        """Monotonic time of the latest progress event."""
+
+        self._use_nccl_if_configured()
+        method = build_semi_sync(self._config, self._manager, self._model)
+        self._synchronizer = progress.synchronizer = WeightSynchronizer(method, self._model)
+        self._saves.allocate_staging()  # The state now includes DiLoCo's tensors.
+        if self._recorder.rank == 0:
+            self._recorder.record(ProgressEvent(joining=True))
+
+    def _use_nccl_if_configured(self) -> None:
+        nccl = self._network.nccl
+        if nccl is None:
+            return
+        # The all-reduces of all weights are enqueued at once, and each one's timeout starts at that moment.
+        nccl.collective_timeout = max(
+            timedelta(milliseconds=self._config.fault_tolerance.process_group_timeout_ms),
+            transfer_timeout(map(local_shard, self._model.parameters())),
+        )
+        self._network.route_allreduces(over_nccl=True)
 
     @property
-    def _manager(self) -> SingleGroupManager:
-        """The local manager, which counts this group's steps without involving other groups."""
-        return self._membership.local_manager
+    def step_manager(self) -> StepManager:
+        return self._progress.local_manager
 
     # -- Before and after a step -----------------------------------------------------------------
 
-    def _try_start_step(self) -> bool:
+    def try_start_step(self) -> bool:
         """Return True if a step can start, which requires only that this group has joined a quorum once.
 
         Until then, each call tries to join and returns False, so that the caller checks whether the run is complete.
@@ -291,7 +321,7 @@ class SemiSyncTrainer(Trainer):
         if self._has_joined:
             return True
         if not self._try_sync():
-            if self._membership.needs_first_commit:
+            if self._progress.needs_first_commit(self._manager):
                 return False
             self._sync()  # This group has healed, and now repeats the sync like any other member.
         self._has_joined = True
@@ -299,7 +329,14 @@ class SemiSyncTrainer(Trainer):
         self._metrics.reset_throughput()
         return False
 
-    def _after_step(self, step: int) -> None:
+    def on_step_committed(self, requests: StepRequests) -> None:
+        self._membership.end_step(needs_quorum=bool(requests.leave))
+        if self._recorder.rank == 0 and time.monotonic() - self._reported_at >= PROGRESS_INTERVAL_SECONDS:
+            # Without these events, the monitor would treat a long period between syncs as a hang.
+            self._reported_at = time.monotonic()
+            self._recorder.record(ProgressEvent(titan_step=self._progress.local_step))
+
+    def after_step(self, step: int) -> None:
         """Start or finish a sync if that is due, and repeat a sync that fails."""
         if self._synchronizer.is_in_progress:
             if not self._finish_sync_if_due():
@@ -316,7 +353,9 @@ class SemiSyncTrainer(Trainer):
             if self._membership.is_cut_off or self._try_sync(is_leaving=is_leaving):
                 return
             if tries >= MAX_TRIES_BEFORE_LEAVING:
-                self._membership.abandon_sync_if_leaving()
+                (must_leave,) = max_over_ranks(self._stop_request.is_set)
+                if must_leave:
+                    self._membership.cut_off()
 
     def _try_sync(self, *, is_leaving: bool = False) -> bool:
         """Join a new quorum and sync with its members, or return False if the caller must retry.
@@ -324,55 +363,53 @@ class SemiSyncTrainer(Trainer):
         The quorum may make this group heal or load a checkpoint, which changes its step. A scheduled sync with a delay
         is still in progress when this returns.
         """
-        membership = self._membership
         started = time.perf_counter()
-        membership.require_quorum()
+        self._membership.require_quorum()
         try:
-            if not membership.try_start_step(self._saves.load):
+            if not self._membership.try_start_step():
                 return False
             early_step = self._agree_on_early_sync(is_leaving=is_leaving)
         except StepFailedError:
-            abort_step(membership.manager)
+            abort_step(self._manager)
             return False
         finally:
             self._timer.add_elapsed("wait", started)
 
-        if membership.needs_first_commit:
+        if self._progress.needs_first_commit(self._manager):
             return self._commit_initial_state()
         if early_step:
             return self._sync_early(early_step)
         started = time.perf_counter()
-        self._synchronizer.start_sync(turn=membership.manager.current_step())
+        self._synchronizer.start_sync(turn=self._manager.current_step())
         self._timer.add_elapsed("exchange", started)
         return self._finish_sync_if_due()
 
     def _agree_on_early_sync(self, *, is_leaving: bool) -> int:
         """Return the highest step of the quorum's members if any of them needs an early sync, or else 0."""
-        step = self._manager.current_step()
-        is_scheduled = step > self._membership.synced_step and self._synchronizer.is_due_to_start(step)
-        members = gather_over_groups(self._membership.manager, is_leaving or not is_scheduled, step)
+        step = self._progress.local_step
+        is_scheduled = step > self._progress.synced_step and self._synchronizer.is_due_to_start(step)
+        members = gather_over_groups(self._manager, is_leaving or not is_scheduled, step)
         needs_early_sync, steps = zip(*members, strict=True)
         return max(steps) if any(needs_early_sync) else 0
 
     def _commit_initial_state(self) -> bool:
         """Commit without an exchange, so that any later group must heal, and validate if due. Return the vote."""
-        if not self._membership.manager.should_commit():
+        if not self._manager.should_commit():
             return False
-        self._validate_if_due(self._manager.current_step() - 1)
+        self._validate_if_due(self._progress.local_step - 1)
         return True
 
     def _finish_sync_if_due(self) -> bool:
         """Finish the scheduled sync unless it is delayed, and save and validate if due. Return False if it fails."""
-        membership = self._membership
-        step, since = self._manager.current_step(), membership.synced_step
+        step, since = self._progress.local_step, self._progress.synced_step
         if not (self._synchronizer.is_due_to_finish(step) or step == self._config.training.steps):
             return True
         if not self._finish_sync(step):
             return False
         self._recorder.record(
             WeightsEvent(
-                step=membership.manager.current_step(),
-                quorum_id=membership.quorum_id,
+                step=self._manager.current_step(),
+                quorum_id=self._membership.quorum_id,
                 hash=weight_hash(self._synchronizer.global_weight_tensors()),
                 **self._timer.take_report(),
             )
@@ -383,7 +420,7 @@ class SemiSyncTrainer(Trainer):
 
     def _sync_early(self, step: int) -> bool:
         """Sync all fragments as of ``step`` and save if due, or return False if a fragment fails."""
-        since = self._membership.synced_step
+        since = self._progress.synced_step
         for turn in range(max(1, len(self._synchronizer.fragments))):
             self._synchronizer.start_sync(turn)
             if not self._finish_sync(step):
@@ -393,21 +430,20 @@ class SemiSyncTrainer(Trainer):
 
     def _finish_sync(self, step: int) -> bool:
         """Wait for the running sync and make ``step`` the latest synced step, or return False if the sync fails."""
-        membership = self._membership
-        membership.record_busy("sync")
+        self._membership.record_busy("sync")
         started = time.perf_counter()
         is_committed = self._synchronizer.finish_sync(step)
         self._timer.add_elapsed("exchange", started)
         if is_committed:
-            membership.set_synced_step(step)
-            self._is_saver = membership.manager.participating_rank() < NUM_SAVERS
+            self._progress.set_synced_step(step)
+            self._is_saver = self._manager.participating_rank() < NUM_SAVERS
             self._model.on_weights_changed()
         return is_committed
 
     def _save_if_due(self, since: int) -> None:
         """Save the global weights in the quorum's first group, if a checkpoint became due after step ``since``."""
-        step = self._membership.synced_step
-        if self._saves.is_due(step, since) and self._membership.manager.participating_rank() == 0:
+        step = self._progress.synced_step
+        if self._saves.is_due(step, since) and self._manager.participating_rank() == 0:
             with self._synchronizer.use_global_weights():
                 self._saves.save(step)
 
@@ -416,51 +452,40 @@ class SemiSyncTrainer(Trainer):
 
         If another group is lost, this group finishes the validation alone and then aborts its connections.
         """
-        step = self._manager.current_step()
+        step = self._progress.local_step
         if not self._validation.is_due(step, since):
             return
-        manager = self._membership.manager
         with self._synchronizer.use_global_weights():
             # If another group is lost now, this group computes the remaining validation batches itself.
-            self._validation.run_if_due(manager, step, since=since, is_last=True)
-        if manager.errored():
-            abort_step(manager)  # Otherwise the next sync would use the failed connections.
+            self._validation.run_if_due(self._manager, step, since=since, is_last=True)
+        if self._manager.errored():
+            abort_step(self._manager)  # Otherwise the next sync would use the failed connections.
 
-    # -- Shutdown --------------------------------------------------------------------------------
+    # -- Leaving ---------------------------------------------------------------------------------
 
-    def _leave_if_due(self, step: int) -> bool:
-        """Unless a sync is in progress, decide with all ranks whether to leave, and if so shut down and return True.
-
-        A group that leaves last first syncs its progress. A saver then saves, because the others may leave too.
-        """
+    def decide_departure(self) -> Departure:
         if self._synchronizer.is_in_progress:  # Leaving would make the all-reduce fail for the other groups.
-            return False
-        departure = self._membership.decide_departure()
-        if departure is Departure.STAYS:
-            return False
+            return Departure.STAYS
+        return self._membership.decide_departure()
 
-        self._recorder.record(LeaveEvent(step=step))
-        print(f"leaving the run after step {step}", flush=True)
-        has_unsynced_progress = step != self._membership.synced_step or len(self._synchronizer.fragments) > 1
+    def prepare_departure(self, departure: Departure, step: int) -> bool:
+        has_unsynced_progress = step != self._progress.synced_step or len(self._synchronizer.fragments) > 1
         if departure is Departure.LEAVES_LAST and has_unsynced_progress:
             self._sync(is_leaving=True)
-        must_save = self._is_saver and departure is not Departure.LEAVES
-        if must_save:
-            self._save_before_leaving(self._manager.current_step())
-        self._shut_down(others_train_on=not must_save)
-        return True
 
-    def _save_before_leaving(self, step: int) -> None:
+        others_may_leave = departure is not Departure.LEAVES
+        must_save = self._is_saver and others_may_leave
+        if must_save:
+            self.save_before_leaving(self._progress.local_step)  # The sync may have advanced the step.
+        return must_save
+
+    def save_before_leaving(self, step: int) -> None:
         """In a saver, start saving DiLoCo's latest sync. LocalSGD keeps no copy of that, and saves local ``step``."""
         if not self._is_saver:
             return
+        saved_step = self._progress.synced_step if self._synchronizer.fragments else step
         with self._synchronizer.use_global_weights():
-            super()._save_before_leaving(self._membership.synced_step if self._synchronizer.fragments else step)
+            self._saves.save(saved_step, is_last=True)
 
-    def _finish_run(self) -> None:
-        """Print the fingerprint of the global weights and end the run, or leave if the last sync was abandoned."""
-        if self._membership.is_cut_off:
-            self._leave_if_due(self._manager.current_step())
-            return
-        with self._synchronizer.use_global_weights():
-            super()._finish_run()
+    def use_global_weights(self) -> contextlib.AbstractContextManager[None]:
+        return self._synchronizer.use_global_weights()

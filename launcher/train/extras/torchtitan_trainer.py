@@ -19,19 +19,37 @@ from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.protocol.transport import Transport
 from launcher.config.config_type import JobConfig
 from launcher.data.step_layout import plan_layout
+from launcher.train.components import RankComponents
 from launcher.train.exchange.group_network import GroupNetwork
 from launcher.train.extras.upstream_trainer import UpstreamModel
 from launcher.train.gradients.gradient_sum import ShareCheck
 from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import weight_hash
-from launcher.train.loop import Outcome, StepResult, Trainer
+from launcher.train.loop import Trainer, TrainingStep
+from launcher.train.membership.group_progress import StepProgress
+from launcher.train.membership.membership import Membership, join_run
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.validation import LOSS_SCALE
+from launcher.train.step_commit import Outcome, StepCommitter, StepResult
+from launcher.train.synchronization import EveryStepSync
 from launcher.train.titan_adapter import TitanAdapter
 
 #: Number of elements in the tensor that tests the network.
 PROBE_NUMEL = 1 << 20
+
+
+def build_trainer(config: JobConfig, recorder: Recorder, titan: TitanAdapter[Any], settings: RankSettings) -> Trainer:
+    """Build a trainer around torchtitan's own model and step, and join the run. All ranks must call this."""
+    upstream: TitanAdapter[UpstreamModel] = replace(titan, build_model=UpstreamModel)
+    components = RankComponents(config, recorder, upstream, settings, reducer_type=GradientAverager)
+    membership = join_run(components, StepProgress(components))
+    return Trainer(
+        components,
+        membership,
+        training_step=TorchtitanStep(components, membership),
+        sync=EveryStepSync(components, membership),
+    )
 
 
 class GradientAverager:
@@ -177,24 +195,25 @@ class _NoUpdateError(Exception):
     """Leaves torchtitan's step before it runs the optimizer."""
 
 
-class TorchtitanTrainer(Trainer):
-    """Runs the training loop on one rank, using torchtitan's training step."""
+class TorchtitanStep(TrainingStep):
+    """Runs torchtitan's step, which has no commit vote. The vote takes the place of its gradient clipping."""
 
-    _reducer_type = GradientAverager
-    _model: UpstreamModel
-    _gradients: GradientAverager
-
-    def __init__(self, config: JobConfig, recorder: Recorder, titan: TitanAdapter[Any], settings: RankSettings) -> None:
-        """Set up the trainer with a model that torchtitan's own trainer builds."""
-        super().__init__(config, recorder, replace(titan, build_model=UpstreamModel), settings)
+    def __init__(self, components: RankComponents[UpstreamModel, GradientAverager], membership: Membership) -> None:
+        self._committer = StepCommitter(components, membership)
+        self._recorder = components.recorder
+        self._num_groups = components.num_groups
+        self._model = components.model
+        self._gradients = components.gradients
+        self._batches = components.batches
+        self._non_finite = components.non_finite
+        self._timer = components.timer
+        self._throttle = components.throttle
 
     def _fixed_share(self, replica: int) -> range:
         """Return the micro-batches of replica group ``replica``, which do not depend on the other participants."""
         return range(replica, self._batches.count, self._num_groups)
 
-    def _train_step(self, step: int) -> StepResult:
-        """Run torchtitan's step, which updates the weights only if the commit vote allows it."""
-        manager = self._manager
+    def run(self, manager: StepManager, step: int) -> StepResult:
         share = self._fixed_share(self._recorder.replica)
         if self._non_finite.state.has_failed(step):
             shares = [self._fixed_share(replica) for replica in self._non_finite.state.replicas] or [share]
@@ -206,16 +225,12 @@ class TorchtitanTrainer(Trainer):
         results: list[StepResult] = []
 
         def commit_and_clip(loss: torch.Tensor) -> None:
-            """Average the gradients across groups, commit and clip, or raise if the step fails or is skipped.
-
-            This runs after the last backward pass. It also ends the compute timer, after any injected slowdown, and
-            appends the step's result to ``results``.
-            """
+            """Decide, after the last backward pass, whether torchtitan may continue to its optimizer step."""
             self._throttle.sleep(len(share))
             self._timer.end_compute(len(share))
             scaled = (loss.double() / manager.num_participants() * LOSS_SCALE).to(torch.int64)
-            message = self._exchange_step_results(scaled, manager.num_participants(), manager.participating_rank())
-            results.append(self._vote_and_clip(step, message))
+            message = self._committer.exchange(manager, scaled)
+            results.append(self._committer.vote_and_clip(manager, step, message))
             if results[0].outcome is not Outcome.UPDATE:
                 raise _NoUpdateError
 

@@ -410,7 +410,7 @@ class GradientSum:
 class GradientReducer(Protocol):
     """Combines one rank's gradients across replica groups, as `GradientSum` and `GradientAverager` do.
 
-    Each implementation has its own ``start_step``, which only its own trainer calls.
+    Each implementation has its own ``start_step``, which only its own `TrainingStep` calls.
     """
 
     share_check: ShareCheck

@@ -141,8 +141,8 @@ def before_each_micro_batch(hook: Callable[[], None]) -> None:
 
     This patches the built-in trainer if it is loaded, and otherwise the data loaders.
     """
-    if trainer := sys.modules.get("launcher.train.loop"):
-        for model_type in trainer.ReplicaModel.__subclasses__():
+    if "launcher.train.loop" in sys.modules:
+        for model_type in sys.modules["launcher.train.models.replica_model"].ReplicaModel.__subclasses__():
             add_pre_hook(model_type, "forward_backward", hook)
     else:
         before_each_sample(hook)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from launcher.train.extras.semi_sync import SemiSyncTrainer
-from launcher.train.loop import Outcome, StepResult, Trainer
+from launcher.train.extras.semi_sync import SemiSync
+from launcher.train.loop import Trainer
 from launcher.train.quorum.step_messages import StepRequests
+from launcher.train.step_commit import Outcome, StepResult
+from launcher.train.synchronization import EveryStepSync
 
 if TYPE_CHECKING:
     from tests.simulation.protocol.group_model import Group
@@ -40,38 +43,44 @@ class Unused(dict[str, Any]):
 UNUSED: Any = Unused()
 
 
-class SimulatedTrainer(Trainer):
-    """Runs `Trainer.run`, including its decisions to save, leave and finish."""
-
-    def __init__(self, config: Any, recorder: Any, group: Any, settings: Any) -> None:
-        self._config, self._recorder, self._num_groups = config, recorder, settings.num_groups
-        self._group: Group = group
-        self._model, self._saves, self._membership = group, group.saves, group.membership
-        self._network, self._pending_hash = group, None
-        self._membership.join(0 if self._membership.needs_state else self._saves.load())
-
+class SimulatedComponents(SimpleNamespace):
     def __getattr__(self, name: str) -> Any:
         return UNUSED
 
-    def _train_step(self, step: int) -> StepResult:
-        return StepResult(Outcome.UPDATE if self._group.train_step(step) else Outcome.RETRY, UNUSED)
 
-    def _record_commit(self, step: int, result: StepResult, rate: float) -> None: ...
+def build_trainer(group: Group) -> Trainer:
+    """Join the run, and return a real `Trainer`, including its decisions to save, leave and finish."""
+    components, membership = group.components, group.membership
+    membership.join()
+    if group.history.is_semi_sync:
+        return Trainer(components, membership, training_step=LocalStep(group), sync=CheckedSemiSync(group))
+    return Trainer(components, membership, training_step=SharedStep(group), sync=EveryStepSync(components, membership))
 
-    def _stop_if_read_failed(self) -> None: ...
 
-    def _start_weight_hash(self) -> None: ...
+def committed(requests: StepRequests) -> StepResult:
+    return StepResult(Outcome.UPDATE, SimpleNamespace(loss=0, requests=requests))
 
 
-class SimulatedSemiSyncTrainer(SemiSyncTrainer, SimulatedTrainer):
-    """Adds a random number to the weights in each local step, and asserts the invariants of `semi_sync`."""
+class SharedStep:
+    def __init__(self, group: Group) -> None:
+        self._group = group
 
-    _previous_sync = 0
+    def run(self, manager: Any, step: int) -> StepResult:
+        requests = self._group.train_step(step)
+        return StepResult(Outcome.RETRY, UNUSED) if requests is None else committed(requests)
 
-    def _train_step(self, step: int) -> StepResult:
+
+class LocalStep:
+    """Adds a random number to the weights, and asserts the invariants of `semi_sync`."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._previous_sync = 0
+
+    def run(self, manager: Any, step: int) -> StepResult:
         group, history = self._group, self._group.history
         syncs = step // history.method.interval
-        assert self._membership.synced_step >= syncs * history.method.interval, "a group trains past a failed sync"
+        assert group.progress.synced_step >= syncs * history.method.interval, "a group trains past a failed sync"
         assert group.manager.step == syncs + 1, "the sync count does not follow from the step"
         assert syncs >= self._previous_sync, "a group has healed backward"
         self._previous_sync = syncs
@@ -79,9 +88,16 @@ class SimulatedSemiSyncTrainer(SemiSyncTrainer, SimulatedTrainer):
 
         group.compute(history.step_seconds * history.rng.uniform(0.98, 1.02))
         group.weights += history.rng.random()
-        self._manager.load_state_dict({"step": step + 1})
-        self._membership.on_step_committed(StepRequests(leave=group.stop_request.is_set))
-        return StepResult(Outcome.UPDATE, UNUSED)
+        manager.load_state_dict({"step": step + 1})
+        return committed(StepRequests(leave=group.stop_request.is_set))
+
+
+class CheckedSemiSync(SemiSync):
+    """Counts the kinds of syncs, and asserts that a failed one changes no weights."""
+
+    def __init__(self, group: Group) -> None:
+        super().__init__(group.components, group.membership, group.progress)
+        self._group = group
 
     def _finish_sync(self, step: int) -> bool:
         history, weights = self._group.history, self._group.weights.tolist()

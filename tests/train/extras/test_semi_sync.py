@@ -184,12 +184,13 @@ class TestTrainer:
     @pytest.fixture
     def group(self, trainer: Make, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
         """Provide a function that creates the trainer of a replica group."""
-        from launcher.train.extras.semi_sync import SemiSyncMembership, SemiSyncTrainer
+        from launcher.train.extras.semi_sync import build_trainer
+        from launcher.train.membership.membership import Membership
 
         def group(*flags: str, name: str = "run", manager: FakeManager | None = None) -> Any:
-            monkeypatch.setattr(SemiSyncMembership, "_create_manager", lambda self: manager or Peers())
+            monkeypatch.setattr(Membership, "_create_manager", lambda self: manager or Peers())
             enabled = ("--fault_tolerance.enable", "--fault_tolerance.group_size=1")
-            instance = trainer(*enabled, *flags, name=name, kind=SemiSyncTrainer)
+            instance = trainer(*enabled, *flags, name=name, build=build_trainer)
             instance._membership._process_group = FakePeers()
             return instance
 
@@ -223,11 +224,11 @@ class TestTrainer:
         instance = group(*STREAMING, *SAVES, *validates)
         instance.run()
 
-        (samples,) = instance._validation._sets.values()
+        (samples,) = instance._sync._validation._sets.values()
         batch = torch.cat([torch.from_numpy(samples.batch(first, 1)) for first in (0, len(samples) // 2)])
         weights = list(instance._model.module.parameters())
         local_weights = [weight.detach().clone() for weight in weights]
-        with instance._synchronizer.use_global_weights():
+        with instance._sync._synchronizer.use_global_weights():
             global_weights = [weight.detach().clone() for weight in weights]
             loss = instance._model.evaluate(batch).item() / 32
             fingerprint = weight_hash(weights)
@@ -304,14 +305,14 @@ class TestTrainer:
         instance = group(*method, *flags, manager=manager)
 
         def leave_after_next_step(*_: object) -> None:
-            if instance._manager.current_step() == 5:
+            if instance.completed_steps == 5:
                 signal.raise_signal(signal.SIGTERM)
 
         instance._model.optimizer.register_step_post_hook(leave_after_next_step)
         instance.run()
 
         assert [path.name for path in tmp_path.glob("run/checkpoint/*")] == saved
-        expected = weight_hash(instance._synchronizer.global_weight_tensors())
+        expected = weight_hash(instance._sync._synchronizer.global_weight_tensors())
         if instance._saves.load():
             assert weight_hash(instance._model.parameters()) == expected
 
@@ -320,7 +321,7 @@ class TestTrainer:
         instance = group(*DILOCO, "--checkpoint.enable", manager=manager)
 
         def fail_last_sync() -> None:
-            if instance._manager.current_step() == 4:
+            if instance.completed_steps == 4:
                 manager._failures = 1
                 signal.raise_signal(signal.SIGTERM)
 
@@ -372,13 +373,13 @@ class TestTrainer:
         manager.groups = 2
 
         def leave_when_it_is_sent(*_: object) -> None:
-            if instance._manager.current_step() == 2:
+            if instance.completed_steps == 2:
                 signal.raise_signal(signal.SIGTERM)
 
         instance._model.optimizer.register_step_post_hook(leave_when_it_is_sent)
         instance.run()
         assert manager.calls[-2:] == ["quorum", "commit"]
-        assert instance._manager.current_step() == 4
+        assert instance.completed_steps == 4
 
     @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO])
     def test_semi_sync_records_busy_events_around_each_sync(
@@ -405,7 +406,7 @@ class TestTrainer:
                 sent[:] = state_for_heal(sender)
 
         def heal() -> None:
-            if not receiver._manager.current_step():
+            if not receiver.completed_steps:
                 heal_with(receiver, sent)
 
         sent: list[Any] = []
@@ -427,12 +428,12 @@ class TestTrainer:
         )
         for trainer, step in ((late, 2), (instance, 4)):
             monkeypatch.setattr(trainer._saves, "load", lambda step=step: step)
-            assert not trainer._try_sync(), "the group should request another quorum"
+            assert not trainer._sync._try_sync(), "the group should request another quorum"
         assert behind.current_step() == 1
         assert ahead.current_step() == 2
 
         heal_with(late, state_for_heal(instance))
-        assert late._manager.current_step() == 4, "the healed group should continue at the other group's step"
+        assert late.completed_steps == 4, "the healed group should continue at the other group's step"
 
 
 class TestJoinTimeout:

@@ -20,9 +20,9 @@ def titan_trainer(trainer: Callable[..., Any]) -> Callable[..., Any]:
     from launcher.train.runtime.import_patches import skip_compile_on_cpu, stub_unused_packages
 
     with stub_unused_packages(), skip_compile_on_cpu("cpu"):
-        from launcher.train.extras.torchtitan_trainer import TorchtitanTrainer
+        from launcher.train.extras.torchtitan_trainer import build_trainer
 
-    return lambda *flags, **kwargs: trainer(*flags, kind=TorchtitanTrainer, **kwargs)
+    return lambda *flags, **kwargs: trainer(*flags, build=build_trainer, **kwargs)
 
 
 @pytest.mark.release
@@ -39,7 +39,7 @@ def test_built_in_and_torchtitan_trainers_give_same_losses_and_load_each_others_
     for make, saver in (titan_trainer, "run"), (trainer, "own"):
         load = f"--checkpoint.initial_load_path={tmp_path / saver}/checkpoint/step-2"
         resumed = make(load, "--checkpoint.no_initial_load_model_only", model, name=f"after {saver}")
-        assert resumed._manager.current_step() == 2
+        assert resumed.completed_steps == 2
         resumed.run()
         after = [loss for _, loss in hashes_and_losses(tmp_path, f"after {saver}").values()]
         assert after == pytest.approx(losses[0][2:], abs=1e-5)
@@ -53,7 +53,7 @@ def test_torchtitan_trainer_repeats_failed_steps_and_matches_failure_free_run(
     instance = titan_trainer("--training.gc_freq=2")
     reasons: list[str] = []
     instance._model._trainer.gc_handler.collect = reasons.append
-    manager = instance._manager
+    manager = instance._membership.manager
     original, failures = manager.should_commit, [1, 3]
 
     def should_commit() -> bool:
@@ -105,7 +105,7 @@ def test_upstream_torchtitan_checkpoint_resumes_with_optimizer_state(
     titan_trainer(name="whole").run()
     load = f"--checkpoint.initial_load_path={upstream_checkpoint}"
     resumed = (trainer if uses_built_in_trainer else titan_trainer)(load, "--checkpoint.no_initial_load_model_only")
-    assert resumed._manager.current_step() == 2
+    assert resumed.completed_steps == 2
     resumed.run()
     losses = [[loss for _, loss in hashes_and_losses(tmp_path, name).values()] for name in ("run", "whole")]
     assert losses[0] == pytest.approx(losses[1][2:], abs=1e-5)

@@ -18,6 +18,31 @@ pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mar
 Make = Callable[..., Any]
 
 
+def set_weights_state(membership: Any, name: str) -> None:
+    from launcher.train.membership.membership import WeightsState
+
+    membership._weights = WeightsState[name]
+
+
+def test_states_follow_the_diagram(trainer: Make) -> None:
+    from launcher.train.quorum.step_messages import StepRequests
+
+    membership = simulated_membership(trainer(), FakePeers(), manager := FakeManager(2))
+    set_weights_state(membership, "DEFERRED")
+    for action, state, weights, quorums in (
+        (membership.try_start_step, "IN_STEP", "INITIAL", 1),
+        (lambda: membership.on_step_committed(StepRequests()), "COMMITTED", "TRAINED", 1),
+        (membership.try_start_step, "IN_STEP", "TRAINED", 1),
+        (membership.try_start_step, "IN_STEP", "TRAINED", 2),  # The step has failed.
+        (lambda: membership.on_step_committed(StepRequests(quorum=1)), "NEEDS_QUORUM", "TRAINED", 2),
+        (membership.cut_off, "CUT_OFF", "TRAINED", 2),
+        (membership.require_quorum, "CUT_OFF", "TRAINED", 2),
+    ):
+        action()
+        assert (membership._state.name, membership._weights.name) == (state, weights)
+        assert manager.calls.count("quorum") == quorums
+
+
 def test_group_with_different_settings_exits_while_others_continue(trainer: Make) -> None:
     others = FakePeers()
     old = simulated_membership(trainer(), others, FakeManager(2, step=7))
@@ -55,7 +80,7 @@ def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
     others.are_lost = True
     membership = simulated_membership(trainer(), others, FakeManager(2))
     with pytest.raises(StepFailedError):
-        membership.try_start_step(lambda: 0)
+        membership.try_start_step()
     assert membership.needs_quorum
 
 
@@ -65,7 +90,7 @@ def test_rank_waits_for_queued_groups_if_another_rank_does(trainer: Make, monkey
     membership._expected_groups, membership._start_deadline = 2, 0.0
     assert membership._confirm_quorum()
 
-    membership.has_trained = False
+    set_weights_state(membership, "INITIAL")
     monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda waits, differs: [1, 0])
     assert not membership._confirm_quorum()
 
@@ -86,20 +111,22 @@ def test_failed_heal_spoils_only_a_new_group_which_then_neither_trains_nor_saves
     source.run()
     state, initial = state_for_heal(source), weight_hash(joiner._model.parameters())
     membership = simulated_membership(joiner, FakePeers(), manager := FakeManager(2))
-    for has_trained, quorum_id, step in ((True, -1, 0), (False, 1, 0), (False, -1, 5), (False, -1, 0)):
+    joiner._saves.load = pytest.fail
+    for weights, quorum_id, step in (("TRAINED", -1, 0), ("INITIAL", 1, 0), ("INITIAL", -1, 5), ("INITIAL", -1, 0)):
         assert weight_hash(joiner._model.parameters()) == initial
-        membership.has_trained, membership.quorum_id, manager.step = has_trained, quorum_id, step
+        set_weights_state(membership, weights)
+        membership.quorum_id, manager.step = quorum_id, step
         membership._heal_waiter.forget_failures()
         with pytest.raises(ConnectionError):
             heal_with(joiner, state, ConnectionError())
 
     with pytest.raises(SystemExit, match="a heal was interrupted"):
-        membership.try_start_step(pytest.fail)
+        membership.try_start_step()
     membership._stop_request.is_set = True
     assert membership.decide_departure() is Departure.LEAVES
 
     heal_with(joiner, state)
-    assert membership.try_start_step(pytest.fail)
+    assert membership.try_start_step()
     assert weight_hash(joiner._model.parameters()) == weight_hash(source._model.parameters())
     assert (manager.step, joiner._saves.lineage) == (1, source._saves.lineage)
 
@@ -159,12 +186,14 @@ def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) 
     instance = trainer(*saves)
     membership = instance._membership
     membership.manager.load_state_dict({"step": 0})
-    membership.needs_state = True
-    assert not membership._ensure_state(instance._saves.load), "the group should request another quorum"
+    set_weights_state(membership, "DEFERRED")
+    assert not membership._load_unless_healing(), "the group should request another quorum"
     assert membership.manager.current_step() == 2
 
-    membership.needs_state, membership.manager.heal_sources = True, {0: 1}
-    assert membership._ensure_state(lambda: pytest.fail("it can heal"))
+    set_weights_state(membership, "DEFERRED")
+    membership.manager.heal_sources = {0: 1}
+    instance._saves.load = lambda: pytest.fail("it can heal")
+    assert membership._load_unless_healing()
 
 
 def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_damaged(
@@ -186,14 +215,15 @@ def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_da
         shard.write_bytes(data)
 
     membership = simulated_membership(late, FakePeers(), manager := FakeManager(1, step=1))
+    late._saves.load = pytest.fail
     manager.load_state_dict = lambda state: setattr(manager, "step", state["step"])
-    assert [membership.try_start_step(pytest.fail) for _ in range(2)] == [False, True]
+    assert [membership.try_start_step() for _ in range(2)] == [False, True]
     assert (manager.step, weight_hash(late._model.parameters())) == (1, initial)
     assert sorted(path.name for path in folder.iterdir()) == ["step-1", "step-2.damaged", "step-3.damaged"]
 
     (tmp_path / "intact").rename(folder / "step-3")
     manager.quorum_id += 1
-    assert [membership.try_start_step(pytest.fail) for _ in range(2)] == [False, True]
+    assert [membership.try_start_step() for _ in range(2)] == [False, True]
     assert (manager.step, weight_hash(late._model.parameters())) == (3, weight_hash(ahead._model.parameters()))
     assert late._saves.lineage == ahead._saves.lineage != ()
 
@@ -253,14 +283,15 @@ def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_i
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(3))
     membership.quorum_id = 1
     membership.on_step_committed(StepRequests())
-    membership.needs_quorum = membership._stop_request.is_set = True  # the next step has failed
+    assert membership.try_start_step()  # No commit follows, so this step has failed.
+    membership._stop_request.is_set = True
     assert membership.decide_departure() is Departure.STAYS, (
         "if only this group must leave, the next quorum shows whether it is the last"
     )
 
     monkeypatch.setattr("launcher.train.membership.membership.run_is_cancelled", lambda settings: True)
     assert membership.decide_departure() is Departure.LEAVES_LAST
-    membership.has_trained = False
+    set_weights_state(membership, "INITIAL")
     assert membership.decide_departure() is Departure.LEAVES, "a group that has not trained has nothing to save"
 
 
@@ -273,10 +304,10 @@ def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: M
         def start_quorum(self, weights_digest: int = 0) -> None:
             raise NoQuorumError
 
-    for has_trained, departure in ((True, Departure.LEAVES_LAST), (False, Departure.LEAVES)):
-        membership = simulated_membership(trainer(name=str(has_trained)), FakePeers(), NoQuorumManager(3))
-        membership.has_trained = has_trained
-        assert not membership.try_start_step(lambda: 0)
+    for weights, departure in (("TRAINED", Departure.LEAVES_LAST), ("INITIAL", Departure.LEAVES)):
+        membership = simulated_membership(trainer(name=weights), FakePeers(), NoQuorumManager(3))
+        set_weights_state(membership, weights)
+        assert not membership.try_start_step()
         assert membership.decide_departure() is departure
 
 

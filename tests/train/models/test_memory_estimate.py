@@ -247,7 +247,7 @@ def test_gpu_oom_during_training_step_gives_advice(monkeypatch: pytest.MonkeyPat
     def run(self: Trainer) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
 
-    monkeypatch.setattr(Trainer, "__init__", lambda *details: None)
+    monkeypatch.setattr("launcher.train.loop.build_trainer", lambda *details: Trainer.__new__(Trainer))
     monkeypatch.setattr(Trainer, "run", run)
     monkeypatch.setattr(Recorder, "attach_to_torchft", lambda self: None)  # Other tests attach their own recorders.
     from launcher.train.titan import ADAPTER

@@ -24,9 +24,7 @@ def poisoned(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> Make:
         monkeypatch.setenv("TFT_MAX_SKIPPED_STEPS", str(limit))
         instance = trainer(*flags, **options)
         instance._model.module.norm.register_forward_hook(
-            lambda _module, _inputs, output: (
-                output * float("nan" if instance._manager.current_step() + 1 in bad_steps else 1)
-            )
+            lambda _module, _inputs, output: output * float("nan" if instance.completed_steps + 1 in bad_steps else 1)
         )
         return instance
 
@@ -42,9 +40,9 @@ def recorded(folder: Path, kind: str, field: str, name: str = "run") -> dict[int
 def test_skipped_non_finite_step_leaves_weights_unchanged(
     poisoned: Make, tmp_path: Path, uses_torchtitan: bool
 ) -> None:
-    from launcher.train.extras.torchtitan_trainer import TorchtitanTrainer
+    from launcher.train.extras.torchtitan_trainer import build_trainer
 
-    instance = poisoned({2, 4}, kind=TorchtitanTrainer if uses_torchtitan else None)
+    instance = poisoned({2, 4}, build=build_trainer if uses_torchtitan else None)
     instance.run()
 
     weights = recorded(tmp_path, "weights", "hash")
@@ -121,7 +119,7 @@ def test_per_group_gradient_check_runs_only_when_non_finite_step_is_retried(
     def add(check: ShareCheck, gradient: Any) -> None:
         original(check, gradient)
         if check._flags:
-            checked_steps.add(instance._manager.current_step() + 1)
+            checked_steps.add(instance.completed_steps + 1)
 
     monkeypatch.setattr(ShareCheck, "add", add)
     instance.run()
@@ -132,7 +130,7 @@ def with_faults(instance: Any, replica: int, *, bad_data: int = 0, bad_gpu: int 
     """Make the first micro-batch of step ``bad_data`` NaN, and all micro-batches from step ``bad_gpu`` on, if given."""
 
     def scale(_module: Any, _inputs: Any, output: Any) -> Any:
-        step, sums = instance._manager.current_step() + 1, instance._gradients
+        step, sums = instance.completed_steps + 1, instance._training_step._gradients
         is_first = sums._parts[sums._part_index].first + sums._index_in_part == 0
         return output * float("nan" if (step == bad_data and is_first) or 0 < bad_gpu <= step else 1)
 

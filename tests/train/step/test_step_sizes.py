@@ -43,10 +43,10 @@ def workspace(one_rank: None, trainer: Callable[..., Any], tmp_path: Path, monke
 
 def start(run: Submitted) -> Any:
     from launcher.train import titan
-    from launcher.train.loop import Trainer
+    from launcher.train.loop import build_trainer
 
     flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
-    return Trainer(
+    return build_trainer(
         titan.load_config(flags),
         flushing_recorder(run.run.events(0).absolute()),
         titan.ADAPTER,

@@ -33,7 +33,7 @@ def flags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpu: None) -> list[st
 
 def change_after_step(instance: Any, step: int, change: Callable[[], object]) -> None:
     def on_update(*_: object) -> None:
-        if instance._manager.current_step() == step:
+        if instance.completed_steps == step:
             change()
 
     instance._model.optimizer.register_step_post_hook(on_update)
@@ -79,8 +79,8 @@ def test_other_group_saves_if_first_group_does_not(
 ) -> None:
     monkeypatch.setattr("launcher.train.step.save_schedule.LAST_GROUP_TIMEOUT_SECONDS", -1.0)
     instance = trainer(*flags)
-    instance._manager.load_state_dict({"step": 2})
-    monkeypatch.setattr(instance._manager, "participating_rank", lambda: 1)
+    instance._membership.manager.load_state_dict({"step": 2})
+    monkeypatch.setattr(instance._membership.manager, "participating_rank", lambda: 1)
     (tmp_path / "data" / "tokens.bin").unlink()
     instance._batches.read(2, 0)
 

@@ -160,7 +160,7 @@ def test_first_validation_does_not_recompile_model(trainer: Make, tmp_path: Path
     compiled = counters["stats"]["unique_graphs"]
     assert compiled
 
-    instance._validation.run_if_due(Groups([], 0, 1), 2)
+    instance._sync._validation.run_if_due(Groups([], 0, 1), 2)
     assert counters["stats"]["unique_graphs"] == compiled
 
 
@@ -176,5 +176,5 @@ def test_limited_validation_samples_whole_set_unless_run_began_with_its_start(
     instance = trainer("--validation.enable", f"--validation.dataset={tmp_path}/a", "--validation.freq=2", *sizes)
 
     with patch.object(instance._model, "evaluate", wraps=instance._model.evaluate) as evaluate:
-        instance._validation.run_if_due(Groups([], 0, 1), 2)
+        instance._sync._validation.run_if_due(Groups([], 0, 1), 2)
     assert [int(sample[0]) for call in evaluate.call_args_list for sample in call.args[0]] == starts

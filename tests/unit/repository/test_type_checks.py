@@ -21,9 +21,9 @@ class Mistake(NamedTuple):
 MISTAKES = {
     "manager method": Mistake("train/loop.py", "manager.num_participants()", "manager.num_members()"),
     "model method": Mistake("train/loop.py", "self._model.discard_update()", "self._model.drop_update()"),
-    "reducer method": Mistake("train/loop.py", "self._gradients.assign_gradients()", "self._gradients.assign()"),
+    "reducer method": Mistake("train/step_commit.py", "self._gradients.assign_gradients()", "self._gradients.assign()"),
     "config field": Mistake("train/loop.py", "self._config.training.steps", "self._config.training.max_steps"),
-    "rank setting read": Mistake("train/loop.py", "settings.sums", "settings.sum"),
+    "rank setting read": Mistake("train/components.py", "settings.sums", "settings.sum"),
     "rank setting written": Mistake("node/launch_spec.py", "(log_dir=self.folder)", "(log_folder=self.folder)"),
     "hook configuration key": Mistake("extras/hooks/made_files.py", 'env["TFT_RANKS"]', 'env["TFT_RANK"]'),
     "event field": Mistake("train/loop.py", "LeaveEvent(step=step)", "LeaveEvent(steps=step)"),

@@ -1,0 +1,149 @@
+"""Build and warm up what one rank needs for training, before its replica group contacts any other group."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from launcher.checkpoints.run_files import read_manifest_if_present
+from launcher.common.protocol.exit_causes import Cause
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.config.config_type import JobConfig
+from launcher.data.mix import SPREAD_VALIDATION_KEY
+from launcher.run.directory import RunDir
+from launcher.train.exchange import nccl
+from launcher.train.exchange.gloo import WatchedGlooGroup
+from launcher.train.exchange.group_network import GroupNetwork
+from launcher.train.gradients import gradient_sum
+from launcher.train.gradients.gradient_sum import GradientReducer
+from launcher.train.metrics.step_timer import StepThrottle, StepTimer
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.rank import StopRequest
+from launcher.train.runtime.rank_signature import note_imported_code
+from launcher.train.runtime.recorder import Recorder
+from launcher.train.step.micro_batches import MicroBatchLoader
+from launcher.train.step.non_finite import NonFiniteSteps
+from launcher.train.step.save_schedule import CheckpointSchedule
+from launcher.train.step.sdc_check import SdcCheck
+from launcher.train.step.step_sizes import create_step_sizes
+from launcher.train.step.token_reader import TokenReader
+from launcher.train.step.validation import Validator
+from launcher.train.step.weight_reports import WeightReports
+from launcher.train.titan_adapter import TitanAdapter
+
+Model_co = TypeVar("Model_co", bound=ReplicaModel, covariant=True)
+Reducer_co = TypeVar("Reducer_co", bound=GradientReducer, covariant=True)
+
+
+class RankComponents(Generic[Model_co, Reducer_co]):
+    """The model, data, network, checks and checkpoints of one rank."""
+
+    def __init__(
+        self,
+        config: JobConfig,
+        recorder: Recorder,
+        titan: TitanAdapter[Model_co],
+        settings: RankSettings,
+        *,
+        reducer_type: type[Reducer_co],
+        non_finite_cause: Cause = Cause.DIVERGES,
+    ) -> None:
+        """Build the components and run a dummy step. All ranks must call this.
+
+        Args:
+            reducer_type: Combines the gradients of the groups that share a step.
+            non_finite_cause: The exit cause for a recurring non-finite gradient. The default stops the run, because a
+                restart would fail again if all groups share the gradient.
+        """
+        self.stop_request = StopRequest()  # Handle SIGTERM first, because building the model takes a while.
+        self.config = config
+        self.recorder = recorder
+        self.settings = settings
+
+        fault_tolerance = config.fault_tolerance
+        timeout = timedelta(milliseconds=fault_tolerance.process_group_timeout_ms)
+        nccl.set_connect_timeout(timeout)  # torch reads this when the model first uses NCCL.
+        self.model = titan.build_model(config, int(os.environ["LOCAL_RANK"]), settings)
+        note_imported_code()
+
+        self.reader = TokenReader(recorder)
+        self.batches = MicroBatchLoader(config, self.model, self.reader)
+        self.run_dir = RunDir(Path(config.job.dump_folder))
+        spreads_validation = True
+        if manifest := read_manifest_if_present(self.run_dir):
+            self.batches.require_recorded_data(manifest)
+            spreads_validation = manifest.recorded.get(SPREAD_VALIDATION_KEY, False)
+
+        shares_steps = fault_tolerance.enable and not fault_tolerance.semi_sync_method
+        self.num_groups = settings.num_groups if shares_steps else 1
+        """Number of replica groups that share a step when none is lost."""
+        schedule = config.training.batch_schedule
+        self.sizes = create_step_sizes(schedule, self.batches, recorder, self.num_groups, settings)
+        self.model.add_state(self.sizes.state, [])
+
+        # Without replica groups, the transport is unused.
+        transport = fault_tolerance.process_group if fault_tolerance.enable else "gloo"
+        self.network = GroupNetwork(
+            transport,
+            WatchedGlooGroup(timeout),
+            self.model.device,
+            timeout,
+            recorder,
+            settings,
+            compute=self._run_dummy_micro_batch,
+        )
+        self.sum_dtype = gradient_sum.sum_dtype(settings.sums)
+        self.gradients = reducer_type(
+            self.model.parameters(),
+            self.batches.count,
+            self.network,
+            dtype=self.sum_dtype,
+            groups=min(self.num_groups, self.model.planned_groups),
+        )
+
+        self.metrics = titan.build_metrics(config, self.model, recorder)
+        self.validation = Validator(
+            config,
+            self.model,
+            recorder,
+            self.metrics,
+            self.reader,
+            spreads_samples=spreads_validation,
+        )
+        self.sdc_check = SdcCheck(self.model.device, recorder, settings, is_deterministic=config.debug.deterministic)
+        self.saves = CheckpointSchedule(config, self.model, self.batches, recorder, self.sizes, settings)
+
+        self.timer = StepTimer()
+        self.throttle = StepThrottle(self.batches.count / self.num_groups, settings)
+        self.non_finite = NonFiniteSteps(recorder, self.gradients.share_check, non_finite_cause, settings)
+        self.weight_reports = WeightReports(self.model, recorder, self.timer)
+
+        with recorder.busy("first micro-batch"):  # Compiling a large model can take 15 minutes.
+            self._warm_up()
+
+    def _warm_up(self) -> None:
+        """Run a dummy step with all ranks, without an update, to compile code and allocate buffers in advance.
+
+        Otherwise the other groups would wait for this one in its first step. The optimizer has already been warmed up
+        while the model was built.
+        """
+        self.gradients.warm_up(self.num_groups)
+        self._run_dummy_micro_batch()
+        self.sdc_check.warm_up_digest = self.gradients.digest()
+        self.gradients.assign_gradients()
+        self.model.prepare_update(self.gradients.buffers)
+        self.model.clip_gradients([self.model.local_squared_norm().item()])
+        self.model.discard_update()
+        self.model.optimizer.zero_grad()
+        self.validation.warm_up()
+
+    def _run_dummy_micro_batch(self) -> None:
+        """Run a forward and backward pass on dummy tokens with all ranks, overwriting the gradient sums."""
+        self.gradients.start_local_step()
+        self.model.forward_backward(self.batches.dummy_batch(), self.batches.tokens_per_step)
+
+
+#: The components as seen by code that works with every model and reducer.
+Components = RankComponents[ReplicaModel, GradientReducer]

@@ -1,0 +1,54 @@
+"""Report hashes of the weights, from which the monitor detects replica groups that have diverged.
+
+A hash is scheduled after a step, computed while the next step waits for its gradients, and recorded after that step.
+The training thread therefore never waits for the GPU to compute it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from launcher.common.events.event_types import WeightsEvent
+from launcher.train.gradients.weight_hash import AsyncWeightHash
+from launcher.train.metrics.step_timer import StepTimer
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.runtime.recorder import Recorder
+
+
+class _StartedHash(NamedTuple):
+    step: int
+    quorum_id: int
+    weights: AsyncWeightHash
+
+
+class WeightReports:
+    """Records the ``weights`` events of one rank."""
+
+    def __init__(self, model: ReplicaModel, recorder: Recorder, timer: StepTimer) -> None:
+        self._model = model
+        self._recorder = recorder
+        self._timer = timer
+        self._scheduled: tuple[int, int] | None = None
+        """The step whose weights are due to be hashed, and its quorum ID."""
+        self._started: _StartedHash | None = None
+
+    def schedule(self, step: int, quorum_id: int) -> None:
+        self._scheduled = step, quorum_id
+
+    def start_hash(self) -> None:
+        """Start any scheduled hash on the device. Call this before the weights change."""
+        if self._scheduled is not None:
+            self._started = _StartedHash(*self._scheduled, AsyncWeightHash(self._model.parameters()))
+        self._scheduled = None
+
+    def discard_unless_at(self, step: int) -> None:
+        if self._started is not None and self._started.step != step:
+            self._started = None
+
+    def record(self) -> None:
+        """Record any started hash. The event also carries the timing report."""
+        if self._started is not None:
+            step, quorum_id, weights = self._started
+            report = self._timer.take_report()
+            self._recorder.record(WeightsEvent(step=step, quorum_id=quorum_id, hash=str(weights), **report))
+        self._started = None

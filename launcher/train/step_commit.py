@@ -1,0 +1,135 @@
+"""Decide whether a step counts, once this replica group has computed its share.
+
+The groups exchange their gradients and one small message, and then the ranks of each group vote.
+`launcher.train.quorum.step_messages` defines the messages.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from launcher.train.components import Components
+from launcher.train.membership.membership import Membership
+from launcher.train.quorum.collectives import commit
+from launcher.train.quorum.step_manager import StepManager
+from launcher.train.quorum.step_messages import (
+    DeviceResults,
+    HostResults,
+    InterGroupMessage,
+    IntraGroupMessage,
+    one_hot_slot,
+)
+
+
+class Outcome(Enum):
+    """What follows the commit vote."""
+
+    RETRY = auto()
+    SKIP = auto()
+    """The step is committed, but its gradient is not finite and must not reach the optimizer."""
+    UPDATE = auto()
+
+
+class StepResult(NamedTuple):
+    """The result of one try of a step."""
+
+    outcome: Outcome
+    total: IntraGroupMessage
+    """The sum of the messages of this group's ranks. After a commit, it is identical in all groups."""
+    norm: float = 0.0
+
+
+class StepCommitter:
+    """Runs the part of a step between the last backward pass and the optimizer. All ranks call the same methods."""
+
+    def __init__(self, components: Components, membership: Membership) -> None:
+        self._membership = membership
+        self._model = components.model
+        self._gradients = components.gradients
+        self._network = components.network
+        self._reader = components.reader
+        self._non_finite = components.non_finite
+        self._timer = components.timer
+        self._weight_reports = components.weight_reports
+
+    def exchange(self, manager: StepManager, loss: torch.Tensor) -> IntraGroupMessage:
+        """Complete the exchange of gradients, loss and status between the groups, and return this rank's vote message.
+
+        A failure is reported to ``manager``, so that the vote fails. Only repeated checksum failures raise `RankExit`.
+        """
+        groups, group = manager.num_participants(), manager.participating_rank()
+        results = self._finish_gradients(manager, loss)
+        self._reader.fail_step(manager)
+        # A finite norm saves a pass over the gradients. The norm of finite gradients may still overflow.
+        is_infinite = not math.isfinite(results.squared_norm) and bool(self._gradients.is_infinite)
+
+        # The groups exchange this message after the gradients. Its completion confirms that all have received them.
+        totals = InterGroupMessage(
+            loss=results.loss,
+            requests=self._membership.local_requests(),
+            checksum=results.checksum,
+            ready_us=one_hot_slot(self._timer.measure_ready_us(), group, size=groups),
+            expert_token_counts=results.expert_token_counts,
+        ).all_reduce(manager)
+
+        if not manager.errored():
+            self._model.set_expert_token_counts(totals.expert_token_counts)
+            self._timer.end_step(totals.ready_us)
+            if totals.checksum != 0:  # The sums are corrupt. Every group detects this and discards them.
+                manager.report_error(self._network.handle_checksum_failure())
+        return IntraGroupMessage(
+            loss=totals.loss,
+            requests=totals.requests,
+            infinite=int(is_infinite),
+            squared_norms=one_hot_slot(results.squared_norm, dist.get_rank(), size=dist.get_world_size()),
+        )
+
+    def _finish_gradients(self, manager: StepManager, loss: torch.Tensor) -> HostResults:
+        """Wait for the summed gradients, and prepare the optimizer step. After a failure, norm and checksum are 0."""
+        # The device idles from the end of the exchange until the optimizer starts, so launch all checks before waiting.
+        self._weight_reports.start_hash()
+        counts = [count.flatten().long() for count in self._model.expert_token_counts()]
+        experts = torch.cat([loss.new_zeros(0), *counts])
+        zero = torch.zeros_like(loss)
+        results = DeviceResults(loss, zero.double(), zero, experts)
+
+        if _try_exchange(manager, self._gradients.flush):
+            self._gradients.assign_gradients()
+            squared_norm = self._model.local_squared_norm()
+            self._model.prepare_update(self._gradients.buffers)
+            if _try_exchange(manager, self._gradients.finish):
+                results = DeviceResults(loss, squared_norm, self._gradients.checksum, experts)
+        self._timer.end_reduce()
+        return results.to_host()
+
+    def vote_and_clip(self, manager: StepManager, step: int, message: IntraGroupMessage) -> StepResult:
+        """Vote within this group on committing the step, and clip the gradients if they will be applied.
+
+        Raises `RankExit` if this group's GPU is faulty, or if the limit on skipped steps was reached.
+        """
+        # All groups have the same sums and must reach the same decision, or their weights would diverge.
+        self._non_finite.check_before_commit(manager, step, is_infinite=bool(message.infinite))
+        is_committed, total = commit(manager, message)
+        if total.infinite:
+            self._non_finite.state.record_failure(step)
+        if not is_committed:
+            return StepResult(Outcome.RETRY, total)
+        if total.infinite:
+            return StepResult(Outcome.SKIP, total)
+        return StepResult(Outcome.UPDATE, total, self._model.clip_gradients(total.squared_norms))
+
+
+def _try_exchange(manager: StepManager, stage: Callable[[], None]) -> bool:
+    """Run a stage of the gradient exchange, and turn any error into a failed step."""
+    try:
+        stage()
+    except Exception as error:  # A group was lost. The sums are undefined and the step will be repeated.
+        manager.report_error(error)
+        return False
+    return True
