@@ -6,6 +6,9 @@ The timers expire in this order, so that the cheapest remedy comes first:
    it.
 2. If it cannot, the other groups' all-reduce times out (`launcher.train.exchange.group_network`).
 3. The guardian restarts it (`launcher.monitor.state.late_groups`).
+
+For example, with a timeout of 30 s and steps of 10 s, the deadline is 40 s. A late group drops out after 30 s, the
+all-reduce times out after 50 s, and the guardian restarts the group after 100 s.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ DROP_OUT_FRACTION = 0.75
 STUCK_SECONDS = 4.0
 #: How long the guardian waits after the all-reduce timeout, in seconds and in steps. The longer of the two applies. It
 #: is short because the other groups wait for a hung group that cannot drop out.
-PROGRESS_TIMEOUT_SECONDS, PROGRESS_TIMEOUT_STEPS = 8.0, 5.0
+PROGRESS_TIMEOUT_SECONDS = 8.0
+PROGRESS_TIMEOUT_STEPS = 5.0
 #: The deadline doubles at most this often. By then, the guardian has restarted a group that is merely slow.
 MAX_DOUBLINGS = 5
 #: A group is slow, and has not merely stalled, once it has dropped out this often without committing a step.
@@ -45,7 +49,9 @@ class Deadline:
 
     @property
     def seconds(self) -> float:
-        return (self.timeout + self.step_seconds) * (1 << min(self.failures, MAX_DOUBLINGS))
+        """The deadline itself. It grows after failures, so that a step that is merely long eventually succeeds."""
+        doublings = min(self.failures, MAX_DOUBLINGS)
+        return (self.timeout + self.step_seconds) * 2.0**doublings
 
     @property
     def drop_out(self) -> float:
@@ -72,8 +78,12 @@ class Deadline:
         return self.all_reduce + self.progress_timeout
 
     def restart_after_drop_out(self, startup_seconds: float) -> float:
-        """Return how long after its drop-out a group is restarted: the cost of a restart, or time to end its step."""
-        return max(min(startup_seconds, self.timeout), PROGRESS_TIMEOUT_SECONDS, self.step_seconds)
+        """Return how long a group that has dropped out gets to resume before the guardian restarts it.
+
+        Waiting is worth as much time as a restart would cost, and the group needs time to finish its step.
+        """
+        restart_cost = min(startup_seconds, self.timeout)
+        return max(restart_cost, PROGRESS_TIMEOUT_SECONDS, self.step_seconds)
 
 
 class DeadlineTracker:
@@ -88,6 +98,7 @@ class DeadlineTracker:
         self._started_at = clock()
         self._durations: deque[float] = deque(maxlen=DURATIONS_KEPT)
         self._members: Hashable = None
+        """The members of the current quorum."""
         self._step = -1
         self._tries = Counter[Hashable]()
         """How often each set of members has started the current step."""
@@ -105,7 +116,10 @@ class DeadlineTracker:
         self._members, self._step = members, step
         self._tries[members] += 1
         self._tries_since_commit[members] += 1
-        return max(self._tries[members] - 1, self._tries_since_commit[members] - MAX_DROP_OUTS)
+
+        failures_of_this_step = self._tries[members] - 1
+        tries_after_chance_to_move = self._tries_since_commit[members] - MAX_DROP_OUTS
+        return max(failures_of_this_step, tries_after_chance_to_move)
 
     def on_quorum(self, failures: int) -> None:
         """Start a new quorum's first step. Earlier durations are forgotten, because a new member does not know them."""
@@ -124,11 +138,16 @@ class DeadlineTracker:
 
     def on_step_committed(self) -> None:
         """Measure the step, and start the next one."""
-        self._durations.append(self._clock() - self._started_at)
-        self.shortest_step = min(self.shortest_step, self._durations[-1])
+        duration = self._clock() - self._started_at
+        self._durations.append(duration)
+        self.shortest_step = min(self.shortest_step, duration)
+
+        # The next step needs no quorum, so `count_try` does not see its first try.
         self._step += 1
         self._tries = Counter({self._members: 1})
         self._tries_since_commit[self._members] = 1
         self.start_timing()
+
         # The latest duration counts too, because a step that needed a longer deadline may need it again.
-        self.current = Deadline(self.current.timeout, max(statistics.median_high(self._durations), self._durations[-1]))
+        step_seconds = max(statistics.median_high(self._durations), duration)
+        self.current = Deadline(self.current.timeout, step_seconds)

@@ -1,4 +1,14 @@
-"""Decide with the other replica groups which transport to use. See `launcher.common.protocol.transport`."""
+"""Decide with the other replica groups which transport to use.
+
+- One failed exchange ends overlap. The switch from NCCL to TCP requires two in a row, because TCP can be far slower.
+- Corrupted gradients suspend their transport at once, and a failed heal suspends NCCL at once.
+- A failed exchange or heal does not count if the loss of a member explains it.
+- A group that has lost an InfiniBand or RoCE port moves to another node. If more than half of the groups have lost
+  one, the fault is probably in a switch, so they fall back instead.
+
+`launcher.common.protocol.transport` defines the backoff after which the groups retry the faster transport: at first 5
+minutes, or 40 minutes if a process crashed or hung. `launcher.node.transport_choice` decides which crashes count.
+"""
 
 from __future__ import annotations
 

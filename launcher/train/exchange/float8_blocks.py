@@ -12,12 +12,15 @@ from __future__ import annotations
 import torch
 from torch.nn.functional import pad
 
-#: Number of values that share a scale, and the size of a packed block in bytes.
-BLOCK_SIZE, PACKED_BLOCK_BYTES = 32, 33
+#: Number of values that share a scale.
+BLOCK_SIZE = 32
+#: Size of a packed block, including its scale.
+PACKED_BLOCK_BYTES = 33
 #: Data type of unpacked values.
 UNPACKED_DTYPE = torch.bfloat16
 
-VALUE_DTYPE, SCALE_DTYPE = torch.float8_e4m3fn, torch.float8_e8m0fnu
+VALUE_DTYPE = torch.float8_e4m3fn
+SCALE_DTYPE = torch.float8_e8m0fnu
 #: The exponent bits of a float32.
 EXPONENT_MASK = 0x7F800000
 #: Blocks are scaled to below 256 and clamped to this value. Larger values could round up to 256, which would change the

@@ -44,7 +44,8 @@ def merge_plan(layout: StepLayout) -> MergePlan:
     The plan refers to those sums as rows, numbered in the order of the groups. That differs from micro-batch order if
     the shares are rotated. The total ends up in the destination row of the last level.
     """
-    rows = {part: row for row, part in enumerate(part for parts in layout.parts for part in parts)}
+    all_parts = [part for parts in layout.parts for part in parts]
+    rows = {part: row for row, part in enumerate(all_parts)}
     nodes = [(rows[part], part.size) for part in sorted(rows)]
     levels = []
     size = 1

@@ -123,7 +123,8 @@ def can_prepare(optimizer: Optimizer) -> bool:
     for group in optimizer.param_groups:
         options = tuple((name, value) for name, value in group.items() if name not in _NON_OPTIONS)
         is_simple = all(isinstance(value, int | float | tuple | str | None) for _, value in options)
-        if not (group["fused"] and is_simple and not group["amsgrad"] and _matches_torch(optimizer_type, options)):
+        is_supported = group["fused"] and is_simple and not group["amsgrad"]
+        if not is_supported or not _matches_torch(optimizer_type, options):
             return False
         for parameter in group["params"]:
             if parameter.grad is None:

@@ -39,9 +39,10 @@ class DepartureFacts(NamedTuple):
     @property
     def depends_on_cancellation(self) -> bool:
         """True if the decision needs `is_cancelled`, which costs a collective."""
-        return (
-            self.must_leave and self.has_trained and not (self.is_finished or self.is_alone) and self.all_leave is None
-        )
+        if self.is_finished or self.is_alone:
+            return False
+        has_voted = self.all_leave is not None
+        return self.must_leave and self.has_trained and not has_voted
 
 
 def choose_departure(facts: DepartureFacts) -> Departure:

@@ -5,6 +5,10 @@ and cannot be waiting is late. At the step's deadline (`launcher.common.protocol
 producing gradients, its group closes its connections and reports itself to the lighthouse's supervisor. The other
 groups repeat the step without it. If the late group resumes, it heals and rejoins. Otherwise, the guardian restarts it.
 
+An early drop-out requires that the group has produced no gradient for a whole step, and that the others have waited as
+long as its heal would take. They must also have waited twice as long as for any recent delay, so a recurring stall
+causes only one early drop-out.
+
 Invariants, which ``test_lateness.py`` checks on random histories:
 
 1. Only the late group decides to drop out, and it commits no further step in that quorum.
@@ -194,14 +198,18 @@ class LatenessWatch:
 
     def _is_stuck(self, step: WatchedStep, deadline: Deadline, now: float) -> bool:
         """Return True if this rank has stopped computing, and waiting has cost the others as much as a drop-out."""
-        if not (step.number and step.kept_waiting):
+        is_first_step = step.number == 0
+        if is_first_step or not step.kept_waiting:
             return False
         delays = (seconds for ended_at, seconds in self._delays.copy() if now - ended_at < DELAY_MEMORY_SECONDS)
+        longest_recent_delay = next(delays, 0.0)
         # Groups leave a stall of all groups at different times.
         common_stall = now - step.started_at - self._network.deadline.shortest_step - step.kept_waiting
         heal_seconds = self._network.estimate_copy_seconds(self._state_bytes)
-        timeout = deadline.stuck_drop_out(max(2 * next(delays, 0.0), common_stall, heal_seconds))
-        return step.kept_waiting > timeout and now - self._gradient_at > max(timeout, deadline.step_seconds)
+        timeout = deadline.stuck_drop_out(max(2 * longest_recent_delay, common_stall, heal_seconds))
+
+        has_stopped_computing = now - self._gradient_at > max(timeout, deadline.step_seconds)
+        return has_stopped_computing and step.kept_waiting > timeout
 
     def _coordinate(self, step: WatchedStep, peers: PeerWatch, *, is_exempt: bool, is_late: bool) -> None:
         """Drop out if any rank of this group is late and none is exempt, and stop waiting for a group that dropped out.
@@ -215,10 +223,14 @@ class LatenessWatch:
         exempt_keys = [f"{prefix}/exempt/{number}" for number in (step.number, step.number - 1)]
         if is_exempt:
             store.set(exempt_keys[0], "")
-        elif is_late and not any(store.check([key]) for key in exempt_keys) and step is self._step:
-            peers.has_dropped_out = True  # From here on, this rank votes against the commit.
-            if store.add(late_key, 1) == 1:
-                self._recorder.record(DroppedOutEvent(seconds=round(step.kept_waiting, 1)))
+        elif is_late:
+            is_any_rank_exempt = any(store.check([key]) for key in exempt_keys)
+            is_still_running = step is self._step  # The step may have ended while the store responded.
+            if is_still_running and not is_any_rank_exempt:
+                peers.has_dropped_out = True  # From here on, this rank votes against the commit.
+                is_first_late_rank = store.add(late_key, 1) == 1
+                if is_first_late_rank:
+                    self._recorder.record(DroppedOutEvent(seconds=round(step.kept_waiting, 1)))
 
         if peers.has_dropped_out or store.check([late_key]):
             peers.has_dropped_out = True

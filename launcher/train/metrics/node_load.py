@@ -21,7 +21,9 @@ SCHEDSTAT_PATH = Path("/proc/self/schedstat")
 MIN_SAMPLE_BYTES = 1 << 20
 #: Offsets in Linux's ``struct tcp_info``: acknowledged bytes, microseconds with data to send, and how many of those
 #: microseconds were limited by the receive window.
-_BYTES_ACKED_OFFSET, _BUSY_TIME_OFFSET, _RWND_LIMITED_OFFSET = 120, 168, 176
+_BYTES_ACKED_OFFSET = 120
+_BUSY_TIME_OFFSET = 168
+_RWND_LIMITED_OFFSET = 176
 
 
 class TcpSendStats(NamedTuple):

@@ -40,8 +40,10 @@ RANK_OVERHEAD_BYTES = 1 << 30
 #: `estimate_gpu_memory` matches torchtitan's published results for Llama 3.1 8B on H100: 82 GiB on 8 GPUs and 67 GiB on
 #: 128, with two samples of 8,192 tokens.
 FRAGMENTATION_FACTOR = 1.25
-#: GPU memory for CUDA and NCCL, and for the buffers of the gradient exchange.
-GPU_LIBRARY_BYTES, EXCHANGE_BUFFER_BYTES = 3 << 30, 2 << 30
+#: GPU memory for CUDA and NCCL.
+GPU_LIBRARY_BYTES = 3 << 30
+#: GPU memory for the buffers of the gradient exchange.
+EXCHANGE_BUFFER_BYTES = 2 << 30
 
 
 def estimate_host_memory(

@@ -248,8 +248,10 @@ class TrainerManager(FailFastManager):
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Vote with all ranks on whether to commit the step. This rank also votes no after an NCCL error."""
         # NCCL all-reduces are only enqueued on the GPU and do not raise on failure, so check for errors here.
-        if self.nccl is not None and self.num_participants() > 1 and (failure := self.nccl.errored()):
-            self.report_error(failure)
+        if self.nccl is not None and self.num_participants() > 1:
+            failure = self.nccl.errored()
+            if failure:
+                self.report_error(failure)
         return super().should_commit(timeout)
 
     def commit_and_sum(self, words: Sequence[int]) -> tuple[bool, Sequence[int]]:
@@ -300,7 +302,11 @@ class LighthouseWatcher:
         except (OSError, http.client.HTTPException):
             self.needs_quorum = False  # While the lighthouse is down, the quorum cannot change.
             return
-        if status is None or int(status[1]) != self._quorum_id or int(status[2]) > 0:
+        if status is None:
+            self.needs_quorum = True
+            return
+        latest_quorum_id, waiting_groups = map(int, status.groups())
+        if latest_quorum_id != self._quorum_id or waiting_groups > 0:
             self.needs_quorum = True
 
 

@@ -18,10 +18,14 @@ from typing import Any
 from launcher.common.events import append_lines
 from launcher.common.files import track_folder
 
-#: Retry interval for a failing or full disk, and the limit on buffered bytes. Lines beyond the limit are dropped.
-RETRY_INTERVAL_SECONDS, MAX_BUFFER_BYTES = 1.0, 200_000_000
-#: How long a flush waits for a hung disk, and for a disk that returns errors. At exit, unwritten lines are lost.
-FLUSH_TIMEOUT_SECONDS, FAILING_DISK_TIMEOUT_SECONDS = 30.0, 3.0
+#: Retry interval for a failing or full disk.
+RETRY_INTERVAL_SECONDS = 1.0
+#: Limit on buffered bytes. Lines beyond the limit are dropped.
+MAX_BUFFER_BYTES = 200_000_000
+#: How long a flush waits for a hung disk. At exit, unwritten lines are lost.
+FLUSH_TIMEOUT_SECONDS = 30.0
+#: How long a flush waits for a disk that returns errors.
+FAILING_DISK_TIMEOUT_SECONDS = 3.0
 
 
 def enable_async_logging() -> None:

@@ -27,8 +27,10 @@ BUFFER_SIZE_VARIABLES = "TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE"
 START_TIMEOUT_SECONDS = 30.0
 #: Name of the handler that writes a profile.
 PROFILE_HANDLER = "tft_profile"
-#: Names of the handler that dumps NCCL's collectives and of the torch handler that it wraps.
-COLLECTIVES_HANDLER, NCCL_TRACE_HANDLER = "tft_collectives", "dump_nccl_trace_json"
+#: Name of the handler that dumps NCCL's collectives.
+COLLECTIVES_HANDLER = "tft_collectives"
+#: Name of the torch handler that `COLLECTIVES_HANDLER` wraps.
+NCCL_TRACE_HANDLER = "dump_nccl_trace_json"
 #: Name of the handler that dumps one backend's Flight Recorder, including its finished collectives.
 FULL_RECORDER_HANDLER = "tft_recorder"
 #: Description that marks process groups whose collectives run in the background while training continues.

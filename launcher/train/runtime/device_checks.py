@@ -64,9 +64,12 @@ def require_supported_gpu(gpu: int) -> None:
         """
         prefix, _, version = arch.partition("_")
         built_for = int(version.rstrip("af") or "0")
-        return prefix.startswith("gfx") or (
-            built_for <= 10 * major + minor and (prefix == "compute" or built_for // 10 == major)
-        )
+        if prefix.startswith("gfx"):
+            return True
+        if built_for > 10 * major + minor:
+            return False
+        is_ptx = prefix == "compute"
+        return is_ptx or built_for // 10 == major
 
     if not any(map(supports, torch.cuda.get_arch_list())):
         sys.exit(

@@ -26,9 +26,10 @@ EXIT_TIMEOUT_SECONDS = 30
 TRANSIENT_ERROR_TYPES = {"OSError", "DistError", "AcceleratorError", "RayActorError"}
 #: Matches transient errors that have no dedicated type, by the library name in their message.
 TRANSIENT_ERROR_PATTERN = re.compile("CUDA|CUDNN|CUBLAS|cuDNN|cuBLAS|NCCL|HIP|gloo")
-#: The exception that Ray raises for a worker killed by a signal, and a placeholder signal number, because Ray does not
-#: report the real one.
-RAY_ACTOR_DIED_ERROR, UNKNOWN_SIGNAL = "ActorDiedError", signal.NSIG
+#: The exception that Ray raises for a worker killed by a signal.
+RAY_ACTOR_DIED_ERROR = "ActorDiedError"
+#: A placeholder signal number, because Ray does not report the real one.
+UNKNOWN_SIGNAL = signal.NSIG
 #: Key under which the hooks pass the node name to `write_error_file`.
 NODE_NAME_KEY: Final = "TFT_NODE_NAME"
 

@@ -98,9 +98,11 @@ def _find_suspects(digests: Sequence[GradientDigests], step: int) -> SdcVerdict:
 
     The digests must not all be equal.
     """
-    if non_finite := [digest.replica for digest in digests if digest.first == digest.second == NON_FINITE][:1]:
-        reason = f"{_format_groups(non_finite)} computed a non-finite gradient where another computed a finite one"
-        return SdcVerdict(suspects=frozenset(non_finite), reason=reason)
+    non_finite = [digest.replica for digest in digests if digest.first == digest.second == NON_FINITE]
+    if non_finite:
+        suspects = non_finite[:1]
+        reason = f"{_format_groups(suspects)} computed a non-finite gradient where another computed a finite one"
+        return SdcVerdict(suspects=frozenset(suspects), reason=reason)
 
     irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
     if irreproducible:

@@ -23,7 +23,8 @@ GROUPS = 2
 BUCKET_SIZES = (*[4096] * 8, 1 << 20, NCCL_CHUNK_NUMEL) * 2
 SMALL_BUCKET_SIZES = (*[4096] * 9, 1 << 16) * 2
 #: Width of the layer that is computed during the exchange.
-LAYER_WIDTH, SMALL_LAYER_WIDTH = 2048, 64
+LAYER_WIDTH = 2048
+SMALL_LAYER_WIDTH = 64
 
 
 def stress_exchange(plan: StressPlan) -> StressResult:

@@ -127,19 +127,21 @@ def _differs_from_default(recipe: Any, name: str) -> bool:
     return bool(getattr(owner, last) != (field.default_factory() if has_factory else field.default))
 
 
-def _check_settings(config: JobConfig, recipe: Any) -> Iterator[str]:
-    """Yield a message for each run setting or training method that cannot be used with the recipe.
-
-    The settings in `MIRRORED_FIELDS` must match the recipe, but debug settings only if the recipe sets them. Pipelining
-    and semi-sync training are always rejected. The number of loss chunks must divide the tokens of a micro-batch.
-    """
-    missing = [
-        f"--{setting}={wanted}"
-        for name, setting in MIRRORED_FIELDS.items()
+def _missing_flags(config: JobConfig, recipe: Any) -> Iterator[str]:
+    """Yield the flags that would make the settings in `MIRRORED_FIELDS` match the recipe."""
+    for name, setting in MIRRORED_FIELDS.items():
+        wanted = attrgetter(name)(recipe)
+        if wanted == attrgetter(setting)(config):
+            continue
         # Debug fields, such as the seed, must match only if the recipe sets them.
-        if (wanted := attrgetter(name)(recipe)) != attrgetter(setting)(config)
-        and (not name.startswith("debug.") or _differs_from_default(recipe, name))
-    ]
+        is_left_to_run = name.startswith("debug.") and not _differs_from_default(recipe, name)
+        if not is_left_to_run:
+            yield f"--{setting}={wanted}"
+
+
+def _check_settings(config: JobConfig, recipe: Any) -> Iterator[str]:
+    """Yield a message for each run setting or training method that cannot be used with the recipe."""
+    missing = list(_missing_flags(config, recipe))
     if missing:
         yield f"add {' '.join(missing)} to match the recipe"
     if recipe.parallelism.pipeline_parallel_degree > 1:

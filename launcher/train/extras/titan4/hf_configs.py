@@ -99,10 +99,12 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
         "mscale_all_dim": attention.mscale,
         "original_max_position_embeddings": rope.original_seq_len,
     }
+    is_scaled = rope.scaling == "yarn" and rope.rope_factor > 1
+    dense_width = dense[0].w13.out_features if dense else width
     return {
         "architectures": ["DeepseekV3ForCausalLM"],
         "model_type": "deepseek_v3",
-        "intermediate_size": dense[0].w13.out_features if dense else width,
+        "intermediate_size": dense_width,
         "first_k_dense_replace": len(dense),
         "num_key_value_heads": attention.n_heads,
         "q_lora_rank": attention.q_lora_rank or None,
@@ -119,7 +121,7 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
         "n_group": experts.router.num_expert_groups or 1,
         "topk_group": experts.router.num_limited_groups or 1,
         "rope_theta": float(rope.theta),
-        "rope_scaling": scaling if rope.scaling == "yarn" and rope.rope_factor > 1 else None,
+        "rope_scaling": scaling if is_scaled else None,
     }
 
 
