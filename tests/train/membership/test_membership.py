@@ -221,6 +221,7 @@ def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_da
     assert (manager.step, weight_hash(late._model.parameters())) == (1, initial)
     assert sorted(path.name for path in folder.iterdir()) == ["step-1", "step-2.damaged", "step-3.damaged"]
 
+    del late._saves.load  # Only an intact checkpoint may be loaded.
     (tmp_path / "intact").rename(folder / "step-3")
     manager.quorum_id += 1
     assert [membership.try_start_step() for _ in range(2)] == [False, True]
