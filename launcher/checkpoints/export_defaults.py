@@ -36,9 +36,13 @@ class ExportDefaults:
             if (folder / name).is_file():
                 settings = json.loads((folder / name).read_text(encoding="utf-8-sig"))
                 eos = settings.get("eos_token_id")
+                if eos is None:
+                    eos = []
+                elif not isinstance(eos, list):
+                    eos = [eos]
                 in_file = cls(
                     context_length=settings.get("max_position_embeddings") or 0,
-                    eos_token_ids=eos if isinstance(eos, list) else [] if eos is None else [eos],
+                    eos_token_ids=eos,
                     pad_token_id=settings.get("pad_token_id"),
                     generation_config=settings if name == GENERATION_CONFIG_FILE else None,
                 )

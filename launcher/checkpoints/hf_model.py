@@ -94,7 +94,10 @@ def parse_hub_repo_id(location: str | Path) -> str:
     if address := HUB_URL_PATTERN.match(str(location)):
         return address[1]
     owner, _, name = str(location).partition("/")
-    return f"{owner}/{name}" if name and "/" not in name and not Path(owner or "/").exists() else ""
+    has_two_parts = owner and name and "/" not in name
+    if has_two_parts and not Path(owner).exists():
+        return f"{owner}/{name}"
+    return ""
 
 
 def read_origin(folder: Path) -> str:

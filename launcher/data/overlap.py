@@ -130,8 +130,11 @@ def _document_overlap(
 
     matches = []
     for document, fingerprint in zip(sampled, map_in_threads(_document_fingerprint, sampled), strict=True):
-        if elsewhere := [other for other in by_fingerprint[fingerprint] if not (is_same_dataset and other == document)]:
-            matches.append((document[0].file.path, elsewhere[0][0].file.path))
+        copies = by_fingerprint[fingerprint]
+        if is_same_dataset:
+            copies = [other for other in copies if other != document]
+        if copies:
+            matches.append((document[0].file.path, copies[0][0].file.path))
     return Overlap(len(sampled), len(matches), matches[0]) if matches else Overlap(len(sampled))
 
 

@@ -70,6 +70,15 @@ def parse_model_name(argument: str) -> str:
     return name
 
 
+def reject_stale_weights(model: str, files: set[str], folder: Path) -> None:
+    stale = {file.name for file in folder.glob("*.safetensors")} - files
+    if stale:
+        raise UsageError(
+            f"{folder} contains {min(stale)}, which is not part of {model} and could be loaded instead of its "
+            "weights: move that file or the folder away, and run the command again"
+        )
+
+
 def download_model(model: str, assets: Path, *, weights: bool) -> Path:
     """Download a model's tokenizer, and optionally its weights, and return their folder.
 
@@ -89,11 +98,8 @@ def download_model(model: str, assets: Path, *, weights: bool) -> Path:
                 return use_unverified(model, folder, weights=weights)
             if not all(name in files and is_downloaded_from(model, folder, name) for name in existing):
                 folder = qualified_folder(assets, model)
-        if weights and files and (stale := sorted({file.name for file in folder.glob("*.safetensors")} - files)):
-            raise UsageError(
-                f"{folder} contains {stale[0]}, which is not part of {model} and could be loaded instead of its "
-                "weights: move that file or the folder away, and run the command again"
-            )
+        if weights and files:
+            reject_stale_weights(model, files, folder)
         try:
             download_files(model, files or (), folder, weights=weights)
         finally:  # A download that fails before its first file, as for a gated model, does not claim the folder.

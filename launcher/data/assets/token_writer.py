@@ -134,10 +134,8 @@ class DocumentEncoder:
     def _resolve_boundary_ids(self, folder: Path, end: str | None) -> tuple[list[int], list[int]]:
         """Return the token IDs to add before each document and those to add after it.
 
-        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. A declared BOS
-        or EOS token is registered as special if it is in the vocabulary and not overridden. A token that is both is
-        added only after the document. The EOS token is guessed only if the declared one is not in the vocabulary, or if
-        the tokenizer has no boundary tokens at all.
+        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. This also
+        registers the declared BOS and EOS tokens as special.
 
         Raises UsageError if ``end`` is not in the vocabulary, or if the EOS token must be guessed and that fails.
         """
@@ -152,9 +150,14 @@ class DocumentEncoder:
         declared = read_boundary_token_names(folder)
         known = {role: name for role, name in declared.items() if self._tokenizer.token_to_id(name) is not None}
         first = self._register_special(known.get("bos_token"))
-        last = self._register_special(known.get("eos_token")) if end is None else self._user_eos_ids(end)
-        if end is None and not last and ("eos_token" in declared or not (before or after or first)):
-            last = self._guess_eos_ids(folder)
+        if end is not None:
+            last = self._user_eos_ids(end)
+        else:
+            last = self._register_special(known.get("eos_token"))
+            is_declared_eos_unknown = "eos_token" in declared and not last
+            has_boundary_tokens = any([before, after, first, last])
+            if is_declared_eos_unknown or not has_boundary_tokens:
+                last = self._guess_eos_ids(folder)
         ends = list(dict.fromkeys([*after, *last]))
         # GPT-2 and SmolLM2 use one token as both BOS and EOS, and were trained with a single one between documents.
         starts = [number for number in dict.fromkeys([*first, *before]) if number not in ends]

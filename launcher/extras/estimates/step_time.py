@@ -136,12 +136,15 @@ def larger_groups_factor(step: StepCostModel, network: NetworkModel) -> int | No
 
     The result is the smallest factor that brings the wait to `MAX_WAIT_FRACTION`, or else the largest possible one.
     """
-    factors = [
-        factor
-        for factor in SCALE_FACTORS
-        if network.allows_multi_node_groups
-        and step.groups >= MIN_GROUPS * factor
-        and step.groups % factor == step.micro_batches % factor == 0
-    ]
-    sufficient = (each for each in factors if step.with_larger_groups(each).wait_fraction(network) <= MAX_WAIT_FRACTION)
-    return next(sufficient, factors[-1] if factors else None)
+    if not network.allows_multi_node_groups:
+        return None
+    largest = None
+    for factor in SCALE_FACTORS:
+        leaves_enough_groups = step.groups >= MIN_GROUPS * factor
+        divides_evenly = step.groups % factor == 0 and step.micro_batches % factor == 0
+        if not (leaves_enough_groups and divides_evenly):
+            continue
+        if step.with_larger_groups(factor).wait_fraction(network) <= MAX_WAIT_FRACTION:
+            return factor
+        largest = factor
+    return largest

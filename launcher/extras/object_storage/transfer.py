@@ -97,12 +97,11 @@ def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress)
         UsageError: The remote folder contains no weights.
         OSError: There is not enough free disk space.
     """
-    files = storage.list().items()
-    sizes = {
-        file: size
-        for file, size in files
-        if size is not None and not (file.startswith(SAVE_MARKER_PREFIX) or file.endswith(PARTIAL_SUFFIX))
-    }
+    sizes = {}
+    for file, size in storage.list().items():
+        is_upload_artifact = file.startswith(SAVE_MARKER_PREFIX) or file.endswith(PARTIAL_SUFFIX)
+        if size is not None and not is_upload_artifact:
+            sizes[file] = size
     if METADATA_FILE not in sizes and not any(file.endswith(".safetensors") for file in sizes):
         raise UsageError(
             "no weights found; specify a folder with *.safetensors files or a complete checkpoint (…/checkpoint/step-N)"

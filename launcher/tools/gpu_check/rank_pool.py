@@ -68,19 +68,21 @@ def call_in_ranks(
     with safe_multiprocessing(), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as inductor_cache:
         starter = _process_starter(timeout)
         ports = free_ports(1) * 2 if is_one_job else free_ports(2)
+        world_size = 2 * ranks if is_one_job else ranks
+        shares_gpus = ranks > machine.ranks
         try:
             for index in range(2 * ranks):
                 group, rank = divmod(index, ranks)
                 rank_env = {
-                    "RANK": str(index if is_one_job else rank),
+                    "RANK": str(index % world_size),
                     "LOCAL_RANK": str(rank % machine.ranks),
-                    "WORLD_SIZE": str(2 * ranks if is_one_job else ranks),
+                    "WORLD_SIZE": str(world_size),
                     "MASTER_ADDR": "127.0.0.1",
                     "MASTER_PORT": str(ports[group]),
                     "REPLICA_GROUP_ID": str(group),
                     "CUDA_VISIBLE_DEVICES": machine.group_gpus(group, is_shuffled=is_shuffled and group == 1),
                     # NCCL uses the network between hosts, and rejects two ranks of one host on the same GPU.
-                    "NCCL_HOSTID": f"{group}.{rank}" if ranks > machine.ranks else str(group),
+                    "NCCL_HOSTID": f"{group}.{rank}" if shares_gpus else str(group),
                     # Each group tunes its own kernels, as it would on a separate node.
                     "TORCHINDUCTOR_CACHE_DIR": f"{inductor_cache}/{group}",
                 }
