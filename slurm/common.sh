@@ -174,6 +174,7 @@ tft_requeue_without() {
         check_first_node
         delay=$((SLURM_PROCID ? 60 * (SLURM_NTASKS - 1) : 30))
     done
+    check_first_node # Slurm may signal `sleep` first, which ends the loop before the trap can run.
 }
 
 # Slurm opens a task's logs before any command runs, and older versions do not create directories. The logs are

@@ -128,14 +128,15 @@ def test_job_script_reenables_requeue_if_sbatch_no_requeue_is_set(node_dir: Path
         ("", "down", False),  # squeue failed.
     ],
 )
+@pytest.mark.parametrize("signaled_first", ["$PPID", "$$"], ids=["shell", "sleep"])
 def test_first_node_watcher_requeues_task_only_if_its_first_node_was_lost(
-    node_dir: Path, task: str, first_node: str, is_requeued: bool
+    node_dir: Path, task: str, first_node: str, is_requeued: bool, signaled_first: str
 ) -> None:
     programs = {
         "squeue": f"echo {task}" if task else "exit 1",
         "sinfo": f"echo {first_node}",
         "scontrol": 'case $1 in requeue) echo "$@" ;; *) shift 2; printf "%s\\n" $* ;; esac',
-        "sleep": "kill -TERM $PPID",
+        "sleep": f"kill -TERM {signaled_first}",
     }
     for name, text in programs.items():
         (node_dir / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
