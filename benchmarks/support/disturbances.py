@@ -11,6 +11,7 @@ import os
 import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +21,9 @@ import psutil
 from benchmarks.support.arena import REPOSITORY, wait_for
 from launcher.common.events import read_events
 from launcher.common.parent import die_with_parent_argv
+from launcher.common.protocol.exit_causes import Cause
 from launcher.common.system import run_checked
+from launcher.lighthouse import LighthouseDir
 from launcher.monitor.state.incidents import Incident
 from launcher.tools import faults
 from launcher.tools.faults import Argv, DrillFault, DrillTarget
@@ -33,6 +36,12 @@ PARTITION_SECONDS = 15
 SHORT_STALL_SECONDS, LONG_STALL_SECONDS = 2, 10
 #: Longer than the guardian's timeout for a group whose weights another group has.
 SURVIVOR_STALL_SECONDS = 40
+#: A group with this delay misses every deadline, but resumes before it would be restarted as hung.
+SLOW_MICRO_BATCH_SECONDS = 10
+#: How long a slow group may take to move, and the groups to take over the lighthouse.
+REACTION_TIMEOUT_SECONDS = 200
+#: The time from Slurm's signal to the time limit. It is too short for any group to return before the last one leaves.
+NOTICE_SECONDS = 4
 #: A drill's commands time out after 30 s.
 MAX_SLEEP_SECONDS = 25
 CLONE_NEWNS = 0x20000
@@ -49,6 +58,8 @@ class Disturbance:
     revert: Commands = lambda target: ()
     may_lose_groups: bool = True
     may_restart_groups: bool = False
+    required_cause: Cause | None = None
+    """The cause that the monitor must report for one of the losses."""
 
     @property
     def fault(self) -> DrillFault:
@@ -57,9 +68,16 @@ class Disturbance:
         )
 
     def problems(self, incidents: Sequence[Incident], restarted: Sequence[str]) -> list[str]:
-        """Return a message for each of the ``incidents`` and ``restarted`` groups that the fault must not cause."""
-        losses = [] if self.may_lose_groups else [f"{one.who} was lost: {one.why}" for one in incidents]
-        return losses + ([] if self.may_restart_groups else [f"{name} was restarted" for name in restarted])
+        """Return a message for each difference between the fault's effects and the expected ones."""
+        problems = []
+        if not self.may_lose_groups:
+            problems += [f"{incident.who} was lost: {incident.why}" for incident in incidents]
+        if not self.may_restart_groups:
+            problems += [f"{name} was restarted" for name in restarted]
+        causes = {incident.cause for incident in incidents}
+        if self.required_cause and self.required_cause not in causes:
+            problems.append(f"the monitor did not report the cause {self.required_cause.value!r}")
+        return problems
 
 
 def _sandbox() -> Sandbox:
@@ -68,6 +86,13 @@ def _sandbox() -> Sandbox:
 
 def _sleep(seconds: int) -> list[Argv]:
     return [("sleep", str(min(MAX_SLEEP_SECONDS, left))) for left in range(seconds, 0, -MAX_SLEEP_SECONDS)]
+
+
+def _wait_until(condition: str) -> list[Argv]:
+    """Return the commands that wait for a shell condition, and fail after `REACTION_TIMEOUT_SECONDS`."""
+    wait = f"until {condition} || ((SECONDS > {MAX_SLEEP_SECONDS})); do sleep 0.5; done"
+    scripts = [wait] * (REACTION_TIMEOUT_SECONDS // MAX_SLEEP_SECONDS) + [condition]
+    return [("bash", "-c", script) for script in scripts]
 
 
 def stall(seconds: int, *, may_lose_groups: bool) -> Disturbance:
@@ -106,6 +131,49 @@ def pause_lighthouse_during_return(target: DrillTarget) -> list[Argv]:
     server = faults.kill_lighthouse_commands(target)[0][-1]
     pauses = f"for turn in 1 2 3; do kill -STOP {server}; sleep 3; kill -CONT {server}; sleep 1; done; true"
     return [("kill", "-KILL", str(target.first_rank.pid)), ("sh", "-c", pauses)]
+
+
+def slow_down(target: DrillTarget) -> list[Argv]:
+    """Return the commands that delay each micro-batch of a rank until its process exits."""
+    pid = target.last_rank.pid
+    marker = f"{os.environ['STALLS']}/slow.{pid}"
+    start = ("sh", "-c", f'echo {SLOW_MICRO_BATCH_SECONDS} >"$0"', marker)
+    return [start, *_wait_until(f"[ ! -e /proc/{pid} ]"), ("rm", marker)]
+
+
+def lose_login_node(target: DrillTarget) -> list[Argv]:
+    """Return the commands that kill a rank, the lighthouse and the guardian, and wait until the group has healed.
+
+    That heal needs a lighthouse, so one of the groups must take over.
+    """
+    address = LighthouseDir.for_run(target.run, target.run.manifest()).address()
+    assert address is not None
+    supervisor = psutil.Process(address.pid)
+    pids = " ".join(str(process.pid) for process in (supervisor, *supervisor.children(recursive=True)))
+    events = target.run.events(target.replica)
+    has_healed = f"tail -c +{events.stat().st_size} {shlex.quote(str(events))} | grep -q '\"heal\"'"
+    # The processes are stopped first, so that none can react to the others.
+    kill = f"kill -STOP {pids}; kill -KILL {pids} {target.first_rank.pid}; true"
+    return [("sh", "-c", kill), *_wait_until(has_healed)]
+
+
+def restart_lighthouse(target: DrillTarget) -> list[Argv]:
+    return [(sys.executable, "-m", "launcher", "lighthouse", "up", "--detach"), *_sleep(10)]
+
+
+def announce_time_limit(*tasks: str) -> list[Argv]:
+    """Return the commands that send Slurm's signal. A task ignores it until it has run for the notice period."""
+    return [*_sleep(NOTICE_SECONDS), ("scancel", "--batch", "--signal=USR2", *tasks), *_sleep(2 * NOTICE_SECONDS)]
+
+
+def announce_time_limit_to_all(target: DrillTarget) -> list[Argv]:
+    return announce_time_limit(*(job.name for job in _sandbox().slurm().run_jobs(target.run) if job.is_active))
+
+
+def announce_time_limit_during_outage(target: DrillTarget) -> list[Argv]:
+    server = faults.kill_lighthouse_commands(target)[0][-1]
+    # The supervisor may replace the stopped server.
+    return [("kill", "-STOP", server), *announce_time_limit_to_all(target), ("sh", "-c", f"kill -CONT {server}; true")]
 
 
 def interruption(seconds: float, *, may_lose_groups: bool) -> Disturbance:
@@ -188,6 +256,37 @@ DISTURBANCES = {
         f"kill a rank, and stall the other groups for {SURVIVOR_STALL_SECONDS} s",
         stall_survivors,
         may_restart_groups=True,
+    ),
+    "very-slow-group": Disturbance(
+        f"delay each micro-batch of a rank by {SLOW_MICRO_BATCH_SECONDS} s",
+        slow_down,
+        may_restart_groups=True,
+        required_cause=Cause.UNFIT_NODE,
+    ),
+    "login-node-loss": Disturbance(
+        "kill a rank, the lighthouse and the guardian, and restart the lighthouse only after a takeover",
+        lose_login_node,
+        restart_lighthouse,
+        may_restart_groups=True,
+        required_cause=Cause.LIGHTHOUSE_LOST,
+    ),
+    "time-limit": Disturbance(
+        "announce the time limit to one group",
+        lambda target: announce_time_limit(target.task),
+        may_restart_groups=True,
+        required_cause=Cause.TIME_LIMIT,
+    ),
+    "time-limit-of-all": Disturbance(
+        "announce the time limit to all groups",
+        announce_time_limit_to_all,
+        may_restart_groups=True,
+        required_cause=Cause.TIME_LIMIT,
+    ),
+    "time-limit-during-outage": Disturbance(
+        "pause the lighthouse, and announce the time limit to all groups",
+        announce_time_limit_during_outage,
+        may_restart_groups=True,
+        required_cause=Cause.TIME_LIMIT,
     ),
     "loss-during-recovery": Disturbance(
         "kill a rank, and one of another group 3 s later",

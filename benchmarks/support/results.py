@@ -19,7 +19,7 @@ RESULTS = REPOSITORY / "benchmarks" / "results"
 #: The benchmarks write to these paths, and so does the release check, which runs the soak.
 OUTPUT_PATHS = ("benchmarks/results", "tests/release_progress", "tests/release_record.json")
 #: The sections of the results page, most important first. Other sections follow in alphabetical order.
-SECTION_ORDER = ("Goodput", "Step cost", "Soak", "False alarms", "Large heal", "Comeback")
+SECTION_ORDER = ("Goodput", "Step cost", "Soak", "Soak DiLoCo", "False alarms", "Large heal", "Comeback")
 #: The paragraphs of the page's introduction that `describe_runs` writes.
 RUN_DESCRIPTION = re.compile(r"(?m)^Measured at commit .*\n*")
 
@@ -70,7 +70,7 @@ def keep(name: str, machine: str, data: Mapping[str, object], text: str) -> None
     stamp = {"made": f"{time.strftime('%Y-%m-%d')}, {machine}", "commit": current_commit()}
     (RESULTS / f"{name}.json").write_text(json.dumps({**data, **stamp}, indent=1) + "\n")
 
-    title = name.replace("_", " ").capitalize()
+    title = name.replace("_", " ").capitalize().replace("diloco", "DiLoCo")
     picture = f"![{title}]({name}.svg)\n\n" if (RESULTS / f"{name}.svg").exists() else ""
     section = f"## {title}\n\n`{current_command()}`\n\n{picture}{text}"
 

@@ -1,6 +1,7 @@
 """Stalls that a test injects into a rank. The trainer imports this with ``--experimental.custom_import``.
 
 A rank stalls for as long as the file ``$STALLS/<place>.<replica>.<rank>`` exists, and creates ``<that file>.reached``.
+If ``$STALLS/slow.<pid>`` exists, each micro-batch of that process is delayed by the number of seconds in the file.
 """
 
 import contextlib
@@ -34,6 +35,12 @@ def stall(place: str) -> None:
             time.sleep(0.05)
 
 
+def slow_down() -> None:
+    with contextlib.suppress(FileNotFoundError):
+        time.sleep(float(Path(os.environ["STALLS"], f"slow.{os.getpid()}").read_text() or 0))
+
+
+add_pre_hook(micro_batches.MicroBatchLoader, "take", slow_down)
 for name in ("data", "gil", "save"):
     add_pre_hook(micro_batches.MicroBatchLoader, "take", partial(stall, name))
 add_pre_hook(GroupNetwork, "flush", partial(stall, "exchange"))
