@@ -1,8 +1,9 @@
 """Run every test suite and the soak on one version of the kit, and record the results: ``make release-check``.
 
-``tests/release_record.json`` has each suite's commit and counts. A second run skips the suites and tests that have
-passed, unless the kit has changed since. It does not repeat them after a change to the tests or the documents.
-``tests/release_progress/`` lists the passed tests of unfinished suites. Commit it to continue in another clone.
+``tests/release_record.json`` has each suite's commit and counts, and names every test that needed a retry. A second run
+skips the suites and tests that have passed, unless the kit has changed since. It does not repeat them after a change to
+the tests or the documents. ``tests/release_progress/`` lists the outcomes of unfinished suites. Commit it to continue
+in another clone.
 """
 
 from __future__ import annotations
@@ -32,11 +33,14 @@ SUITES = {
     **{name: ("make", name) for name in MAKE_TARGETS},
     **{f"test-slurm-{name}": ("make", "test-slurm", f"RELEASES={name}") for name in ("trixie", "sid")},
     "soak": (*SOAK, f"--keep={os.cpu_count()} cores"),
+    "soak-diloco": (sys.executable, "benchmarks/soak_diloco.py", f"--keep={os.cpu_count()} cores"),
 }
 REQUIRED_PROGRAMS = ("bindfs", "debootstrap")
 SUITE_TIMEOUT_SECONDS = 12 * 3600
 #: How long an interrupted suite may take to stop its clusters.
 STOP_TIMEOUT_SECONDS = 300
+#: The name of a failure outside of any test, such as in lint or the soak.
+SUITE_COMMAND = "(the suite's command)"
 OUTCOMES = ("passed", "failed", "skipped")
 
 
@@ -56,10 +60,10 @@ def product_version(clone: Path) -> str:
     return hashlib.sha256((files + unversioned).encode()).hexdigest()[:12]
 
 
-def run_suite(clone: Path, argv: Sequence[str], log: Path) -> dict[str, int]:
-    """Run a suite, and return its counts. A command without tests, or a failure outside of them, counts as one."""
+def run_suite(clone: Path, argv: Sequence[str], log: Path) -> dict[str, object]:
+    """Run a suite, and return its result. A command without tests, or a failure outside of them, counts as one."""
     log.parent.mkdir(parents=True, exist_ok=True)
-    resumable.forget_all_but_passed(log)
+    resumable.prepare_retry(log)
     env = {**os.environ, resumable.LOG_VARIABLE: str(log)}
     # In its own process group, so that an interrupt reaches all of its processes exactly once.
     with subprocess.Popen(argv, cwd=clone, env=env, stdin=subprocess.DEVNULL, process_group=0) as suite:
@@ -73,12 +77,13 @@ def run_suite(clone: Path, argv: Sequence[str], log: Path) -> dict[str, int]:
                 os.killpg(suite.pid, signal.SIGKILL)
             raise
 
+    outcomes = resumable.read_outcomes(log)
+    if suite.returncode and "failed" not in outcomes.values():
+        resumable.append_outcome(log, SUITE_COMMAND, "failed")
+    elif not outcomes:
+        resumable.append_outcome(log, SUITE_COMMAND, "passed")
     counts = Counter(resumable.read_outcomes(log).values())
-    if suite.returncode:
-        counts["failed"] = max(1, counts["failed"])
-    elif not counts:
-        counts["passed"] = 1
-    return {outcome: counts[outcome] for outcome in OUTCOMES}
+    return {outcome: counts[outcome] for outcome in OUTCOMES} | {"retried": resumable.retried_tests(log)}
 
 
 def remove_log(clone: Path, log: Path) -> None:
@@ -89,6 +94,14 @@ def remove_log(clone: Path, log: Path) -> None:
 
 def has_passed(result: Mapping[str, object] | None) -> bool:
     return result is not None and bool(result["passed"]) and not result["failed"]
+
+
+def format_result(result: Mapping[str, object] | None) -> str:
+    if result is None:
+        return "not run"
+    counts = ", ".join(f"{result[outcome]} {outcome}" for outcome in OUTCOMES)
+    retries = "".join(f"\n  retried after a failure: {test}" for test in result["retried"])
+    return f"{counts} at {result['commit']}{retries}"
 
 
 def check(clone: Path, suites: Mapping[str, Sequence[str]], selected: Sequence[str]) -> bool:
@@ -107,18 +120,16 @@ def check(clone: Path, suites: Mapping[str, Sequence[str]], selected: Sequence[s
         print(f"== {name}", flush=True)
         commit = git(clone, "rev-parse", "--short=8", "HEAD")
         log = progress / f"{name}.{version}.jsonl"
-        counts = run_suite(clone, suites[name], log)
+        result = run_suite(clone, suites[name], log)
         if product_version(clone) != version:
             sys.exit(f"error: the kit changed while {name} ran; run `make release-check` again")
-        results[name] = {"commit": commit, **counts}
+        results[name] = {"commit": commit, **result}
         path.write_text(json.dumps({"version": version, "suites": results}, indent=1) + "\n")
         if has_passed(results[name]):
             remove_log(clone, log)
 
     for name in suites:
-        result = results.get(name)
-        counts = ", ".join(f"{result[each]} {each}" for each in OUTCOMES) + f" at {result['commit']}" if result else ""
-        print(f"{name:<18} {counts or 'not run'}")
+        print(f"{name:<18} {format_result(results.get(name))}")
     missing = [name for name in suites if not has_passed(results.get(name))]
     print(f"not ready for a release; still to pass: {', '.join(missing)}" if missing else "ready for a release")
     return not missing

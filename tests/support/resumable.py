@@ -12,21 +12,41 @@ from pathlib import Path
 import pytest
 
 LOG_VARIABLE = "RELEASE_CHECK_LOG"
+#: Marks a failure in an earlier attempt, which does not count as the test's outcome.
+RETRIED = "retried"
+
+
+def read_entries(log: Path) -> list[list[str]]:
+    """Return the pairs of test and outcome. A line that was cut off by an interruption is ignored."""
+    lines = log.read_text().rpartition("\n")[0].splitlines() if log.exists() else []
+    return [json.loads(line) for line in lines]
+
+
+def append_outcome(log: Path, test: str, outcome: str) -> None:
+    with log.open("a") as file:
+        print(json.dumps([test, outcome]), file=file)
 
 
 def read_outcomes(log: Path) -> dict[str, str]:
-    """Return the latest outcome of each test. A line that was cut off by an interruption is ignored."""
-    lines = log.read_text().rpartition("\n")[0].splitlines() if log.exists() else []
-    return dict(map(json.loads, lines))
+    """Return the latest outcome of each test."""
+    return {test: outcome for test, outcome in read_entries(log) if outcome != RETRIED}
 
 
 def passed_tests(log: Path) -> list[str]:
     return [test for test, outcome in read_outcomes(log).items() if outcome == "passed"]
 
 
-def forget_all_but_passed(log: Path) -> None:
-    """Remove the tests that will run again from the log, because they may have been renamed."""
-    log.write_text("".join(f"{json.dumps([test, 'passed'])}\n" for test in passed_tests(log)))
+def retried_tests(log: Path) -> list[str]:
+    """Return each test once for every earlier attempt in which it failed."""
+    return [test for test, outcome in read_entries(log) if outcome == RETRIED]
+
+
+def prepare_retry(log: Path) -> None:
+    """Mark the failed tests as retried, and forget the skipped ones. Either may have been renamed since."""
+    failed = [test for test, outcome in read_outcomes(log).items() if outcome == "failed"]
+    entries = [[test, RETRIED] for test in retried_tests(log) + failed]
+    entries += [[test, "passed"] for test in passed_tests(log)]
+    log.write_text("".join(f"{json.dumps(entry)}\n" for entry in entries))
 
 
 class Deselect:
@@ -60,8 +80,7 @@ class Resume(Deselect):
         elif report.skipped or report.when == "call":
             self._outcomes.setdefault(report.nodeid, report.outcome)
         if report.nodeid in self._outcomes and (report.failed or report.when == "teardown"):
-            with self._log.open("a") as log:
-                print(json.dumps([report.nodeid, self._outcomes[report.nodeid]]), file=log)
+            append_outcome(self._log, report.nodeid, self._outcomes[report.nodeid])
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self.passed:

@@ -50,8 +50,11 @@ class Clone:
         is_ready = release_check.check(self.path, {"tests": argv, "soak": ["true"]}, ["tests", "soak"])
         return is_ready, (self.path / "started").read_text().split()
 
+    def result(self, suite):
+        return json.loads((self.path / "tests" / "release_record.json").read_text())["suites"][suite]
+
     def counts(self, suite):
-        result = json.loads((self.path / "tests" / "release_record.json").read_text())["suites"][suite]
+        result = self.result(suite)
         assert result["commit"] in release_check.git(self.path, "rev-list", "HEAD")
         return result["passed"], result["failed"], result["skipped"]
 
@@ -74,6 +77,16 @@ def test_second_release_check_runs_only_the_tests_that_have_not_passed(clone, pr
     (clone.path / problem).unlink()
     assert clone.check(*flags) == (True, ["test_skipped", "test_last"])
     assert clone.counts("tests") == (2, 0, 1)
+    failed = "test_sample.py::test_last" if problem == "break" else release_check.SUITE_COMMAND
+    assert (clone.result("tests")["retried"], clone.result("soak")["retried"]) == ([failed], [])
+
+
+def test_release_record_shows_each_retry_of_a_suite_without_tests(clone, capfd):
+    for command in ("false", "false", "true"):
+        capfd.readouterr()
+        release_check.check(clone.path, {"soak": [command]}, ["soak"])
+    assert clone.counts("soak") == (1, 0, 0)
+    assert capfd.readouterr().out.count(f"retried after a failure: {release_check.SUITE_COMMAND}") == 2
 
 
 def test_release_check_keeps_only_the_progress_of_unfinished_suites_on_the_current_version(clone):
