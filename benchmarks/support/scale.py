@@ -18,6 +18,10 @@ STEP_SECONDS = SAMPLES_PER_RANK * SAMPLE_SECONDS
 EXCHANGE_SECONDS = 0.15
 #: A heal or a checkpoint load moves 96 GB into one node, over IP at 7 GB/s.
 HEAL_SECONDS = 14.0
+#: Over IP, the gradient exchange moves half as much as a heal.
+TCP_EXCHANGE_SECONDS = HEAL_SECONDS / 2
+#: The assumed time that NCCL needs to connect new members.
+RECONNECT_SECONDS = 2.0
 #: The time for which a save stops training.
 SAVE_SECONDS = 5.0
 
@@ -25,6 +29,8 @@ DIM, LAYERS, VOCABULARY, SEQUENCE_LENGTH = 64, 4, 2048, 32
 #: A layer has about 13 DIM² float32 weights.
 LAYER_WEIGHTS = 13 * DIM**2
 GRADIENT_BYTES = 4 * (LAYERS * LAYER_WEIGHTS + 2 * VOCABULARY * DIM)
-LINK_BYTES_PER_SECOND = 2 * (GROUPS - 1) / GROUPS * GRADIENT_BYTES / EXCHANGE_SECONDS
+EXCHANGED_BYTES = 2 * (GROUPS - 1) / GROUPS * GRADIENT_BYTES
+TCP_BYTES_PER_SECOND = EXCHANGED_BYTES / TCP_EXCHANGE_SECONDS
+LINK_BYTES_PER_SECOND = EXCHANGED_BYTES / EXCHANGE_SECONDS
 #: The link stands for InfiniBand. If a system heals over IP instead, a buffer without gradients enlarges its state.
 BALLAST_BYTES = int((HEAL_SECONDS * LINK_BYTES_PER_SECOND - 3 * GRADIENT_BYTES) / RANKS_PER_GROUP)

@@ -7,17 +7,23 @@ import itertools
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, NotRequired, TypedDict
+from typing import NamedTuple, TypedDict
 
 from benchmarks.support import scale
-from benchmarks.support.scaled_systems import System
+from benchmarks.support.scaled_systems import Network, System
 from benchmarks.support.step_log import Process, Step, lost_seconds, missing_group_seconds, read_steps
 from benchmarks.support.trials import production_cluster
+from launcher.replica_group.lighthouse_link import POLL_INTERVAL_SECONDS
 from tests.production_cluster.cluster import Cluster
 from tests.support.waiting import eventually
 
 SPARE_NODES = 2
+#: Slurm's ``SlurmdTimeout``.
+NODE_TIMEOUT_SECONDS = 30
 STALL_SECONDS = 10
+#: The cost model assumes that a new job needs this long for its first step.
+ABSENCE_MINUTES = 5
+REBOOT_MINUTES = 2
 #: The failure-free steps that are timed, after those in which the machine is still busy with the startup.
 TIMED_STEPS, UNTIMED_STEPS = 5, 3
 #: A system has recovered once all ranks have trained this many full steps in a row.
@@ -29,12 +35,14 @@ class Record(TypedDict):
     """The measurements of one run."""
 
     system: str
+    case: str
     seed: int
+    commit: str
     step_seconds: list[float]
     """The durations of steps without failures."""
     lost_seconds: dict[str, float]
     """The training time that each event cost, by its name."""
-    missing_group_seconds: NotRequired[dict[str, float]]
+    missing_group_seconds: dict[str, float]
     """The part of that time that results from smaller steps. With an elastic batch, the rest is the pause."""
 
 
@@ -44,22 +52,46 @@ class Event(NamedTuple):
     name: str
     inject: Callable[[ScaledRun, Process], object]
     is_fatal: bool = True
-    """Whether the rank's process must be replaced. Otherwise, no process may be."""
+    """Whether the rank's process must be replaced."""
+    is_harmless: bool = False
+    """Whether no process may be replaced."""
 
 
 def _stall(seconds: float) -> Callable[[ScaledRun, Process], object]:
     return lambda run, victim: run.cluster.put(f"requests/stall-{victim.host}-{victim.pid}", str(seconds))
 
 
+def _mark_down(run: ScaledRun, victim: Process) -> None:
+    run.cluster.root(f"scontrol update nodename={victim.host} state=down reason=benchmark")
+
+
+def _keep_down(run: ScaledRun, victim: Process) -> None:
+    """Mark a node as down, and withhold it and the spare nodes for a while."""
+    spare_nodes = run.cluster.root("sinfo --noheader --states=idle --format=%N")
+    run.cluster.root(f"scontrol update nodename={spare_nodes} state=drain reason=benchmark")
+    _mark_down(run, victim)
+    time.sleep(60 * ABSENCE_MINUTES)
+    run.cluster.root(f"scontrol update nodename={victim.host} state=resume")
+
+
+def _reboot_login_node(run: ScaledRun, victim: Process) -> None:
+    """Cut the login node's power, and restart its services as soon as it is back."""
+    run.cluster.power_off("login-0")
+    time.sleep(60 * REBOOT_MINUTES)
+    run.cluster.power_on("login-0")
+    run.system.start_services(run.cluster, run.network)
+    time.sleep(2 * POLL_INTERVAL_SECONDS)  # The kit's move back to the login node is part of its loss.
+
+
 KILL = Event("Rank killed", lambda run, victim: run.cluster.run(f"kill -KILL {victim.pid}", on=victim.host))
 HANG = Event("Rank hung", _stall(1e6))
-NODE_DOWN = Event(
-    "Node marked down",
-    lambda run, victim: run.cluster.root(f"scontrol update nodename={victim.host} state=down reason=benchmark"),
-)
+NODE_DOWN = Event("Node marked down", _mark_down)
+LONG_ABSENCE = Event(f"Node down for {ABSENCE_MINUTES} min", _keep_down)
+LOGIN_NODE_LOSS = Event(f"Login node down for {REBOOT_MINUTES} min", _reboot_login_node, is_fatal=False)
+KILL_OVER_TCP = KILL._replace(name="Rank killed, TCP only")
 POWER_LOSS = Event("Power loss", lambda run, victim: run.cluster.power_off(victim.host))
-STALL = Event(f"Stall of {STALL_SECONDS} s", _stall(STALL_SECONDS), is_fatal=False)
-SAVE = Event("Save", lambda run, victim: run.request_save(), is_fatal=False)
+STALL = Event(f"Stall of {STALL_SECONDS} s", _stall(STALL_SECONDS), is_fatal=False, is_harmless=True)
+SAVE = Event("Save", lambda run, victim: run.request_save(), is_fatal=False, is_harmless=True)
 
 
 def is_full(step: Step) -> bool:
@@ -69,26 +101,35 @@ def is_full(step: Step) -> bool:
 class ScaledRun:
     """A system that trains the scale model."""
 
-    def __init__(self, system: System, cluster: Cluster) -> None:
-        """Submit the job, throttle the links once it trains, and time steps without failures."""
+    def __init__(self, system: System, cluster: Cluster, network: Network) -> None:
+        """Submit the job, throttle the links, and time steps without failures."""
         self.system = system
         self.cluster: Cluster = cluster
+        self.network = network
         self._victims = itertools.cycle(range(2 * scale.RANKS_PER_GROUP - 1, scale.GROUPS * scale.RANKS_PER_GROUP, 2))
         self._saved_step = 0
         cluster.run("mkdir ~/steps ~/requests")
-        system.submit(cluster)
-        # Stock torchft starts by healing all groups from one, which would exceed its timeout on a throttled link.
-        self.wait_for_full_steps(1, after=0.0)
-        limit = f"tbf rate {scale.LINK_BYTES_PER_SECOND:.0f}bps burst 64kb latency 100ms"
-        for worker in cluster.workers:
-            cluster.root(f"tc qdisc add dev eth0 root {limit}", on=worker)
-            cluster.root(f"tc qdisc add dev {worker} root {limit}")  # The switch's port limits what the node receives.
+        if network is Network.TCP_ONLY:
+            cluster.put("requests/tcp-only")
+        system.start_services(cluster, network)
+        if system.submit:
+            system.submit(cluster)
+        if system.heals_in_first_step:  # Healing all groups from one would exceed the timeout on a throttled link.
+            self.wait_for_full_steps(1, after=0.0)
+        self._throttle_links()
 
         steps = self.wait_for_full_steps(UNTIMED_STEPS + TIMED_STEPS, after=time.time())[-TIMED_STEPS - 1 :]
         self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]
 
+    def _throttle_links(self) -> None:
+        limit = f"tbf rate {self.network.value:.0f}bps burst 64kb latency 100ms"
+        for worker in self.cluster.workers:
+            self.cluster.root(f"tc qdisc replace dev eth0 root {limit}", on=worker)
+            # The switch's port limits what the node receives.
+            self.cluster.root(f"tc qdisc replace dev {worker} root {limit}")
+
     def steps(self) -> list[Step]:
-        return read_steps(self.cluster.home / "steps", counts_first_steps=self.system.counts_first_steps)
+        return read_steps(self.cluster.home / "steps", counts_first_steps=not self.system.heals_in_first_step)
 
     def wait_for_full_steps(self, count: int, after: float, without: Process | None = None) -> list[Step]:
         """Wait until the last ``count`` steps are full, later than ``after`` and lack a process. Return all steps."""
@@ -131,10 +172,10 @@ class ScaledRun:
         Raises RuntimeError if a harmless event causes a restart, because the system's timeouts are then too short.
         """
         before = self.steps()[-1]
-        time.sleep(max(0.0, before.t + phase * scale.STEP_SECONDS - time.time()))
+        time.sleep(max(0.0, before.t + phase * statistics.median(self.step_seconds) - time.time()))
         victim = self.inject(event)
         steps = self.wait_for_full_steps(RECOVERED_STEPS, time.time(), victim if event.is_fatal else None)
-        if not event.is_fatal and steps[-1].processes != before.processes:
+        if event.is_harmless and steps[-1].processes != before.processes:
             raise RuntimeError(f"{self.system.name} restarted a rank after the harmless event {event.name!r}")
         repeated_steps = before.number - self._saved_step if event.is_fatal and self.system.rolls_back else 0
         lost = self.lost_seconds([step for step in steps if step.t >= before.t])
@@ -142,7 +183,7 @@ class ScaledRun:
 
 
 @contextlib.contextmanager
-def start_run(system: System) -> Iterator[ScaledRun]:
+def start_run(system: System, network: Network) -> Iterator[ScaledRun]:
     """Start a cluster for one run of a system, and remove it on exit."""
-    with production_cluster(system.nodes + SPARE_NODES, {"SlurmdTimeout": system.node_timeout_seconds}) as cluster:
-        yield ScaledRun(system, cluster)
+    with production_cluster(system.nodes + SPARE_NODES, {"SlurmdTimeout": NODE_TIMEOUT_SECONDS}) as cluster:
+        yield ScaledRun(system, cluster, network)

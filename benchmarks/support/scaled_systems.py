@@ -12,10 +12,21 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum
 from functools import partial
 
 from benchmarks.support.command_systems import SKIP_REQUEUE_DELAY
-from benchmarks.support.scale import GROUPS, RANKS_PER_GROUP, SAMPLES_PER_RANK, SAMPLES_PER_STEP, SEQUENCE_LENGTH
+from benchmarks.support.scale import (
+    GROUPS,
+    LINK_BYTES_PER_SECOND,
+    RANKS_PER_GROUP,
+    SAMPLES_PER_RANK,
+    SAMPLES_PER_STEP,
+    SEQUENCE_LENGTH,
+    STEP_SECONDS,
+    TCP_BYTES_PER_SECOND,
+    TCP_EXCHANGE_SECONDS,
+)
 from tests.production_cluster.cluster import Cluster
 
 #: The baselines' timeout within a job, which must outlast the harmless stall.
@@ -24,9 +35,6 @@ COLLECTIVE_TIMEOUT_SECONDS = 11
 ALL_REDUCE_TIMEOUT_SECONDS = 16
 #: The kit's default. torchft's is 5 s.
 HEARTBEAT_TIMEOUT_MS = 1500
-#: Must outlast an all-reduce timeout and a step with a heal. Otherwise the quorum omits the slowest survivor, which
-#: then has to heal. With 2 s and with 10 s, the groups healed in turns without end.
-JOIN_TIMEOUT_MS = 20_000
 
 MODEL_FLAGS = (
     "--experimental.custom_import=benchmarks.workloads.scale_model --model.flavor=scale --metrics.log_freq=10 "
@@ -54,6 +62,7 @@ TORCHRUN = (
 TORCHFT_JOB = f"""#!/bin/bash
 #SBATCH --exclusive --mem=0 --no-requeue --open-mode=append
 export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCHFT_QUORUM_RETRIES=20 REPLICA_GROUP_ID=$1
+export TORCHFT_QUORUM_TIMEOUT_SEC=3600  # By default, a minute without the lighthouse would stop all groups.
 {TORCHRUN} --rdzv_endpoint=localhost:0 {TITAN_PROGRAM} --job.dump_folder=$HOME/dump/$1 \\
     --job.custom_config_module=torchtitan.components.ft.config --checkpoint.no-enable-ft-dataloader-checkpoints \\
     --fault_tolerance.enable --fault_tolerance.replica_id=$1 --fault_tolerance.group_size={GROUPS} \\
@@ -61,7 +70,7 @@ export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCHFT_QUORUM_RETRIES=20 REPLICA
 """
 TORCHFT_LIGHTHOUSE = (
     "torchft_lighthouse --bind=0.0.0.0:29510 --min_replicas=1 --quorum_tick_ms=100 "
-    f"--join_timeout_ms={JOIN_TIMEOUT_MS} --heartbeat_timeout_ms={HEARTBEAT_TIMEOUT_MS}"
+    f"--heartbeat_timeout_ms={HEARTBEAT_TIMEOUT_MS}"
 )
 RESUBMIT_LOOP = f"""while :; do
     active=$(squeue --me --noheader --states=PENDING,CONFIGURING,RUNNING --format=%j)
@@ -79,32 +88,54 @@ srun {TORCHRUN} --nnodes={GROUPS} --rdzv_endpoint=$(scontrol show hostnames | he
 """
 
 
+class Network(Enum):
+    """What the throttled links stand for. The value is their rate in bytes per second."""
+
+    INFINIBAND = LINK_BYTES_PER_SECOND
+    TCP_ONLY = TCP_BYTES_PER_SECOND
+
+
+def start_kit_lighthouse(cluster: Cluster, network: Network) -> None:
+    cluster.run("launcher lighthouse up --detach")
+
+
 def submit_kit(cluster: Cluster, batch_schedule: str, nodes_per_group: int = 1) -> None:
-    """Start the lighthouse and submit the job script, as the README does."""
+    """Submit the job script, as the README does."""
     cluster.run(
         f"export TFT_CONFIG=configs/debug-cpu.toml TFT_EXTRA_ARGS='{KIT_FLAGS}' TFT_BATCH_SCHEDULE={batch_schedule}\n"
         f"export HEALS_OVER_FABRIC=1 TFT_RANKS_PER_NODE={RANKS_PER_GROUP // nodes_per_group}\n"
-        "launcher lighthouse up --detach\n"
         f"sbatch --nodes={nodes_per_group} --array=0-{GROUPS - 1} llama3.1-8b-pretraining-torchft.sh"
     )
 
 
-def submit_stock_torchft(cluster: Cluster, *, uses_pg_transport: bool = False) -> None:
+def start_torchft_services(cluster: Cluster, network: Network, *, uses_pg_transport: bool = False) -> None:
     """Start torchft's own lighthouse, and the loop that submits the groups."""
-    cluster.put("titan.sh", TORCHFT_JOB)
-    cluster.run(f"{TORCHFT_LIGHTHOUSE} >~/lighthouse.log 2>&1 &")
-    if uses_pg_transport:
-        variables = f"ALL_REDUCE_TIMEOUT_MS={1000 * COLLECTIVE_TIMEOUT_SECONDS} HEALS_OVER_FABRIC=1"
+    if network is Network.TCP_ONLY:
+        timeout = ALL_REDUCE_TIMEOUT_SECONDS + round(TCP_EXCHANGE_SECONDS)
+    elif uses_pg_transport:
+        timeout = COLLECTIVE_TIMEOUT_SECONDS
     else:
-        variables = f"ALL_REDUCE_TIMEOUT_MS={1000 * ALL_REDUCE_TIMEOUT_SECONDS}"
-    cluster.run(f"{variables} bash -c {shlex.quote(RESUBMIT_LOOP)} >~/loop.log 2>&1 &")
+        timeout = ALL_REDUCE_TIMEOUT_SECONDS
+    variables = f"ALL_REDUCE_TIMEOUT_MS={1000 * timeout}"
+    if uses_pg_transport:
+        variables += " HEALS_OVER_FABRIC=1"
+
+    # The join timeout must outlast an all-reduce timeout and a step. Otherwise the quorum omits the slowest survivor,
+    # which then has to heal.
+    join_timeout_ms = round(1000 * (timeout + STEP_SECONDS))
+    cluster.put("titan.sh", TORCHFT_JOB)
+    cluster.run(f"{TORCHFT_LIGHTHOUSE} --join_timeout_ms={join_timeout_ms} >>~/lighthouse.log 2>&1 &")
+    cluster.run(f"{variables} bash -c {shlex.quote(RESUBMIT_LOOP)} >>~/loop.log 2>&1 &")
+
+
+def skip_requeue_delays(cluster: Cluster, network: Network) -> None:
+    cluster.run(f"bash -c {shlex.quote(SKIP_REQUEUE_DELAY)} >>~/tuning.log 2>&1 &")
 
 
 def submit_hsdp(cluster: Cluster) -> None:
-    """Submit one job, whose ranks torchrun restarts and which Slurm requeues without a delay."""
+    """Submit one job, whose ranks torchrun restarts and which Slurm requeues."""
     cluster.put("hsdp.sh", HSDP_JOB)
     cluster.run("sbatch --output=$HOME/job.log ~/hsdp.sh")
-    cluster.run(f"bash -c {shlex.quote(SKIP_REQUEUE_DELAY)} >~/tuning.log 2>&1 &")
 
 
 @dataclass(frozen=True)
@@ -112,32 +143,30 @@ class System:
     """A way to train the scale model on a cluster."""
 
     name: str
-    submit: Callable[[Cluster], None]
+    start_services: Callable[[Cluster, Network], None]
+    """Starts the processes on the login node."""
+    submit: Callable[[Cluster], None] | None = None
+    """Submits the job, unless a service does."""
     nodes: int = GROUPS
-    node_timeout_seconds: int = 30
-    """Slurm's ``SlurmdTimeout``."""
     rolls_back: bool = False
     """Whether a failure also loses the steps since the latest checkpoint."""
-    counts_first_steps: bool = True
-    """See `benchmarks.support.step_log.read_steps`."""
+    heals_in_first_step: bool = False
+    """Whether a new process heals during its first step and discards its gradients, also at the start of a run."""
 
 
-ELASTIC = System("The kit, elastic batch", partial(submit_kit, batch_schedule="elastic"))
-FIXED = System("The kit, fixed batch", partial(submit_kit, batch_schedule="fixed"))
-STOCK_TORCHFT = System("Stock torchft", submit_stock_torchft, counts_first_steps=False)
+ELASTIC = System("The kit, elastic batch", start_kit_lighthouse, partial(submit_kit, batch_schedule="elastic"))
+FIXED = System("The kit, fixed batch", start_kit_lighthouse, partial(submit_kit, batch_schedule="fixed"))
+STOCK_TORCHFT = System("Stock torchft", start_torchft_services, heals_in_first_step=True)
 PG_TRANSPORT = System(
-    "torchft with `PGTransport`", partial(submit_stock_torchft, uses_pg_transport=True), counts_first_steps=False
+    "torchft with `PGTransport`",
+    partial(start_torchft_services, uses_pg_transport=True),
+    heals_in_first_step=True,
 )
-HSDP = System("HSDP with requeue", submit_hsdp, rolls_back=True)
-COMPARED_SYSTEMS = FIXED, ELASTIC, STOCK_TORCHFT, PG_TRANSPORT, HSDP
+HSDP = System("HSDP with requeue", skip_requeue_delays, submit_hsdp, rolls_back=True)
+COMPARED_SYSTEMS = ELASTIC, FIXED, STOCK_TORCHFT, PG_TRANSPORT, HSDP
 TWO_NODE_GROUPS = System(
     "The kit, elastic batch, two nodes per group",
+    start_kit_lighthouse,
     partial(submit_kit, batch_schedule="elastic", nodes_per_group=2),
     nodes=2 * GROUPS,
-)
-DEFAULT_NODE_TIMEOUT = System(
-    "Stock torchft, Slurm's default `SlurmdTimeout=300`",
-    submit_stock_torchft,
-    node_timeout_seconds=300,
-    counts_first_steps=False,
 )

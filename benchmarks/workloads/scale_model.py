@@ -5,6 +5,7 @@ optimizer step to ``~/steps``, independently of any trainer's metrics. The bench
 
 - ``stall-HOST-PID`` stops that rank in its next layer, for the number of seconds in the file.
 - ``save-STEP`` saves a checkpoint after that step.
+- ``tcp-only`` means that the link stands for the IP network, and that no system uses NCCL between nodes.
 """
 
 import hashlib
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torchft
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.models.llama3 import Transformer, TransformerModelArgs, llama3_args
@@ -27,6 +29,7 @@ from benchmarks.support import scale
 from launcher.train.runtime.injected_faults import add_pre_hook
 
 REQUESTS = Path.home() / "requests"
+IS_TCP_ONLY = (REQUESTS / "tcp-only").exists()
 
 llama3_args["scale"] = TransformerModelArgs(
     dim=scale.DIM, n_layers=scale.LAYERS, n_heads=2, multiple_of=16, vocab_size=scale.VOCABULARY
@@ -103,8 +106,8 @@ def is_training(output: torch.Tensor) -> bool:
 
 @after(Transformer, "__init__")
 def add_ballast(model: Transformer, *_: object) -> None:
-    heals_over_fabric = "HEALS_OVER_FABRIC" in os.environ
-    model.register_buffer("ballast", torch.empty(1 if heals_over_fabric else scale.BALLAST_BYTES // 4))
+    heals_at_link_speed = IS_TCP_ONLY or "HEALS_OVER_FABRIC" in os.environ
+    model.register_buffer("ballast", torch.empty(1 if heals_at_link_speed else scale.BALLAST_BYTES // 4))
 
 
 @after(Transformer, "init_weights")
@@ -146,15 +149,22 @@ def slow_down_torchtitan_checkpoints() -> None:
     manager.dcp_load = delay_checkpoint(manager.dcp_load, 0 if "REPLICA_GROUP_ID" in os.environ else scale.HEAL_SECONDS)
 
 
+def reconnect_nccl() -> None:
+    if not IS_TCP_ONLY:
+        time.sleep(scale.RECONNECT_SECONDS)
+
+
 def scale_down_kit() -> None:
-    """Save on request with the same delay, and scale the kit's buckets to the size of the model."""
+    """Give the kit the same delays, and scale its buckets to the size of the model."""
     from launcher.train.checkpoint import AsyncCheckpointer
+    from launcher.train.exchange.group_network import GroupNetwork
     from launcher.train.gradients import gradient_sum
     from launcher.train.step.save_schedule import CheckpointSchedule
 
     schedule: Any = CheckpointSchedule
     schedule.is_due = logger.is_save_requested
     add_pre_hook(AsyncCheckpointer, "save", lambda: time.sleep(scale.SAVE_SECONDS))
+    add_pre_hook(GroupNetwork, "negotiate", reconnect_nccl)
     gradient_sum.BUCKET_NUMEL = scale.LAYER_WEIGHTS // scale.RANKS_PER_GROUP  # One bucket per layer, like FSDP.
 
 
@@ -163,3 +173,7 @@ register_optimizer_step_post_hook(logger.on_optimizer_step)
 slow_down_torchtitan_checkpoints()
 if "launcher.train.loop" in sys.modules:
     scale_down_kit()
+elif "WITHOUT_TORCHFT" in os.environ:
+    add_pre_hook(CheckpointManager, "load", reconnect_nccl)
+else:
+    add_pre_hook(torchft.Manager, "_reconfigure_pg", reconnect_nccl)
