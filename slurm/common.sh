@@ -34,7 +34,7 @@ unset SLURM_JWT # a short-lived token from the login node; compute nodes authent
 # Print a one-line error, and exit the task.
 tft_fail() {
     echo "[$(date '+%F %T')] error: $*" >&2
-    # Keep Slurm from holding a user's command that failed, like `_disable_command_requeue` in launcher/task.py.
+    # Keep Slurm from holding a user's command that failed, like `_prevent_expedited_hold` in launcher/task.py.
     [ -z "${TFT_COMMAND:-}" ] || [ -n "${SLURM_RESTART_COUNT:-}" ] ||
         scontrol update JobId="${SLURM_ARRAY_JOB_ID:-}_${SLURM_ARRAY_TASK_ID:-}" Requeue=0 || :
     exit 2

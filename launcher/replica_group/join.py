@@ -202,7 +202,7 @@ def _settings_for_new_run(settings: Settings, env: Mapping[str, str], script: Se
         update["nodes_per_replica"] = nodes
     # A user's command in a single task runs without torchft, unless a lighthouse is configured.
     is_without_torchft = settings.kind.has_own_environment and count == 1 and not settings.lighthouse
-    update["replicas"] = 0 if is_without_torchft else count
+    update["replicas"] = 0 if is_without_torchft else count  # 0 selects `RunKind.PLAIN_COMMAND`.
     return settings.model_copy(update=update)
 
 
@@ -219,16 +219,16 @@ def _create_run(
             f"warning: TFT_PROFILE={profile} does not apply to a plain sbatch. Use `{LAUNCHER} submit`, whose "
             "--dry-run prints the profile as variables and sbatch flags"
         )
-    training = check_setup(settings)
+    preflight = check_setup(settings)
     lighthouse: LighthouseRef = ("", None)
     if settings.uses_torchft:
         login_node = env.get("SLURM_SUBMIT_HOST")
         fallback_url = format_url(login_node, settings.lighthouse_port) if login_node else ""
         url, folder = wait_for_lighthouse(settings, fallback_url)
-        folder.claim(run.array_job_id, training.method, slurm)
+        folder.claim(run.array_job_id, preflight.method, slurm)
         lighthouse = (url, folder)
-    write_manifest(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""), _job_requests(env, slurm))
-    for line in (*training.log_lines, *unused_settings.inapplicable_setting_warnings(settings, settings.kind)):
+    write_manifest(settings, preflight, run, lighthouse, env.get("SLURM_JOB_USER", ""), _job_requests(env, slurm))
+    for line in (*preflight.log_lines, *unused_settings.inapplicable_setting_warnings(settings, settings.kind)):
         log_line(line)
 
 

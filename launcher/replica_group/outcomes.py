@@ -12,6 +12,8 @@ from launcher.replica_group.restart_policy import Decision, FailureRecord
 
 #: Exit code of a task that should restart on another node.
 REQUEUE_EXIT_CODE = os.EX_TEMPFAIL
+#: Exit code of a task whose group has failed permanently.
+GAVE_UP_EXIT_CODE = 1
 
 
 @dataclass(frozen=True, slots=True)

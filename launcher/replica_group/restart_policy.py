@@ -37,16 +37,6 @@ from itertools import takewhile
 from pathlib import Path
 
 from launcher.common.errors import KitError
-from launcher.common.events.event_types import (
-    CommitEvent,
-    EndEvent,
-    Event,
-    HealEvent,
-    LoadedEvent,
-    ProgressEvent,
-    QuorumEvent,
-    StartEvent,
-)
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import create_once
 from launcher.common.protocol.exit_causes import Cause, Next
@@ -104,6 +94,20 @@ class FailureRecord:
     next: Next | None = None
     """Action that `decide` chose, or None if it has not been decided yet. The launcher may then take another one."""
 
+    # Descriptive names for the stored keys:
+
+    @property
+    def highest_trained_step(self) -> int:
+        return self.newest
+
+    @property
+    def error_signature(self) -> str:
+        return self.mistake
+
+    @property
+    def checkpoint_nodes(self) -> int:
+        return self.nodes_before
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decision:
@@ -127,7 +131,7 @@ def decide(
 ) -> Decision:
     """Return whether a failed group should restart in place, be requeued or give up, with the reason and backoff.
 
-    The module docstring lists the rules.
+    The module docstring lists the rules, and `recovery.apply_restart_policy` collects the arguments.
 
     Args:
         history: The group's earlier failures, oldest first.
@@ -135,7 +139,7 @@ def decide(
         max_restarts: Limit on in-place restarts per node (TFT_RESTARTS).
         max_requeues: Limit on requeues without progress (TFT_REQUEUES).
         run_has_trained: Whether any group in the run has trained a step or is waiting for this group.
-        has_other_nodes: Whether the group can be requeued on another node. Always False without Slurm.
+        has_other_nodes: Whether the group can get another node, which only rule 4 considers. False without Slurm.
     """
     streak = failures_since_progress(history, current)
     requeues = sum(failure.next is Next.ELSEWHERE for failure in streak)
@@ -145,12 +149,12 @@ def decide(
     has_restarts_left = node_failures <= max_restarts
 
     # Rule 1.
-    is_deterministic = bool(current.mistake) or current.cause in FATAL_CAUSES
+    is_deterministic = bool(current.error_signature) or current.cause in FATAL_CAUSES
     keeps_failing_on_good_node = not has_restarts_left and not is_bad_node
     will_recur = is_deterministic or keeps_failing_on_good_node
-    if current.nodes_before and will_recur and has_requeues_left:
-        why = f"the checkpoint was saved on {current.nodes_before} nodes and may need the same number to load"
-        return Decision(next=Next.ELSEWHERE, why=why, nodes=current.nodes_before)
+    if current.checkpoint_nodes and will_recur and has_requeues_left:
+        why = f"the checkpoint was saved on {current.checkpoint_nodes} nodes and may need the same number to load"
+        return Decision(next=Next.ELSEWHERE, why=why, nodes=current.checkpoint_nodes)
 
     # Rules 2 to 5.
     if why := reason_to_give_up(streak, run_has_trained=run_has_trained, has_other_nodes=has_other_nodes):
@@ -184,7 +188,11 @@ def reason_to_give_up(streak: Sequence[FailureRecord], *, run_has_trained: bool,
     recurs_after_requeue = any(failure.next is Next.ELSEWHERE for failure in repeats)
     recurs_on_only_node = len(repeats) >= MAX_REPEATED_ERRORS and not has_other_nodes
     if recurs_after_requeue or recurs_on_only_node:
-        since = f" since step {current.newest}, which may have been the final step" if current.newest else ""
+        since = (
+            f" since step {current.highest_trained_step}, which may have been the final step"
+            if current.highest_trained_step
+            else ""
+        )
         return f"{len(repeats)} attempts failed with the same error and made no progress{since}"
 
     if current.cause in SETUP_CAUSES and not run_has_trained:
@@ -203,7 +211,11 @@ def backoff_seconds(streak: Sequence[FailureRecord]) -> float:
 
 def failures_since_progress(history: Sequence[FailureRecord], current: FailureRecord) -> list[FailureRecord]:
     """Return ``current`` and the earlier failures since the group last made progress, most recent first."""
-    return list(takewhile(lambda failure: failure.newest == current.newest, [current, *reversed(history)]))
+    return list(
+        takewhile(
+            lambda failure: failure.highest_trained_step == current.highest_trained_step, [current, *reversed(history)]
+        )
+    )
 
 
 def step_failed_again_after_requeue(streak: Sequence[FailureRecord]) -> bool:
@@ -217,7 +229,7 @@ def step_failed_again_after_requeue(streak: Sequence[FailureRecord]) -> bool:
     the network may be down.
     """
     current, *earlier = streak
-    reached_step = 0 < current.newest <= current.step
+    reached_step = 0 < current.highest_trained_step <= current.step
     requeued_steps = {failure.step for failure in earlier if failure.next is Next.ELSEWHERE}
     return reached_step and current.step in requeued_steps
 
@@ -227,50 +239,15 @@ def failures_with_same_error(streak: Sequence[FailureRecord]) -> list[FailureRec
 
     The list is empty if the most recent failure was not a script error.
     """
-    error = streak[0].mistake
-    return list(takewhile(lambda failure: failure.mistake == error, streak)) if error else []
+    error = streak[0].error_signature
+    return list(takewhile(lambda failure: failure.error_signature == error, streak)) if error else []
 
 
 def counts_against_node(failure: FailureRecord, current: FailureRecord) -> bool:
     """Return True if ``failure`` counts toward the restart limit of the node on which ``current`` occurred."""
-    no_progress = failure.newest == current.newest
+    no_progress = failure.highest_trained_step == current.highest_trained_step
     is_recent = current.t - failure.t < NODE_FAILURE_WINDOW_SECONDS
     return failure.host == current.host and (no_progress or is_recent)
-
-
-# -- Progress derived from a group's events ------------------------------------------------------
-
-
-def highest_trained_step(events: Sequence[Event]) -> int:
-    """Return the step count after the furthest commit, ignoring syncs that only join the run, or 0 if there is none.
-
-    With LocalSGD and DiLoCo, a group joins the run through a sync to which it contributes nothing.
-    """
-    highest = 0
-    is_joining = False
-    for event in events:
-        if isinstance(event, ProgressEvent):
-            is_joining = event.joining
-        elif isinstance(event, CommitEvent) and event.committed and not is_joining:
-            highest = max(highest, event.step + 1)
-    return highest
-
-
-def steps_done(events: Sequence[Event]) -> int:
-    """Return the run's step count from the latest commit, quorum, heal or checkpoint load in ``events``, or else 0."""
-    for event in reversed(events):
-        if isinstance(event, CommitEvent) and event.committed:
-            return int(event.step) + 1
-        if isinstance(event, QuorumEvent | HealEvent | LoadedEvent) and event.step:
-            return int(event.step)
-    return 0
-
-
-def all_ranks_finished(events: Sequence[Event]) -> bool:
-    """Return True if at least one rank started and every rank that started reached the end of its script."""
-    started = {event.rank for event in events if isinstance(event, StartEvent)}
-    finished = {event.rank for event in events if isinstance(event, EndEvent)}
-    return bool(started) and started <= finished
 
 
 # -- Failure history on disk ----------------------------------------------------------------------

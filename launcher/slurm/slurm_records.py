@@ -110,6 +110,11 @@ class Job:
         """
         return self.name_override or f"{self.array_job_id}_{self.task}"
 
+    @property
+    def is_launcher_run(self) -> bool:
+        """Whether this is a user's own job, whose script calls `launcher run`."""
+        return bool(self.name_override)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:

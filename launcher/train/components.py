@@ -135,7 +135,7 @@ class RankComponents(Generic[Model_co, Reducer_co]):
         self.gradients.assign_gradients()
         self.model.prepare_update(self.gradients.buffers)
         self.model.clip_gradients([self.model.local_squared_norm().item()])
-        self.model.discard_update()
+        self.model.release_prepared_update()
         self.model.optimizer.zero_grad()
         self.validation.warm_up()
 

@@ -27,7 +27,7 @@ from launcher.train.quorum.step_messages import (
 )
 
 
-class Outcome(Enum):
+class StepOutcome(Enum):
     """What follows the commit vote."""
 
     RETRY = auto()
@@ -39,7 +39,7 @@ class Outcome(Enum):
 class StepResult(NamedTuple):
     """The result of one try of a step."""
 
-    outcome: Outcome
+    outcome: StepOutcome
     total: IntraGroupMessage
     """The sum of the messages of this group's ranks. After a commit, it is identical in all groups."""
     norm: float = 0.0
@@ -119,10 +119,10 @@ class StepCommitter:
         if total.infinite:
             self._non_finite.state.record_failure(step)
         if not is_committed:
-            return StepResult(Outcome.RETRY, total)
+            return StepResult(StepOutcome.RETRY, total)
         if total.infinite:
-            return StepResult(Outcome.SKIP, total)
-        return StepResult(Outcome.UPDATE, total, self._model.clip_gradients(total.squared_norms))
+            return StepResult(StepOutcome.SKIP, total)
+        return StepResult(StepOutcome.UPDATE, total, self._model.clip_gradients(total.squared_norms))
 
 
 def _try_exchange(manager: StepManager, stage: Callable[[], None]) -> bool:

@@ -85,7 +85,7 @@ class EveryStepSync(Synchronization):
         is_new_quorum = self._membership.needs_quorum
         if is_new_quorum:
             self._weight_reports.start_hash()  # A heal would replace the weights.
-        if not self._membership.try_start_step():
+        if not self._membership.try_ensure_quorum():
             return False
 
         step = manager.current_step()

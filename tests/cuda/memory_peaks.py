@@ -70,7 +70,7 @@ class Rank:
         model.clip_gradients([4.0])
         model.optimizer.step()
         model.optimizer.zero_grad()
-        model.discard_update()
+        model.release_prepared_update()
 
     def heal(self, sources: dict[int, int]) -> None:
         """Take part in a heal as member 0. A receiver keeps its old state until the end, which needs most memory."""

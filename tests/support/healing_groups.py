@@ -69,7 +69,7 @@ class Group:
         try:
             self.manager.start_quorum()
             before(self)
-            if self.manager.participating_rank() in self.manager.heal_sources:
+            if self.manager.participating_rank() in self.manager.source_by_receiver:
                 self.healer.receive(self.manager, self.state, is_disposable=self.step == 0)
             else:
                 self.healer.send(self.manager, self.state)

@@ -34,7 +34,7 @@ def heal_with(trainer: Any, state: list[Any], error: Exception | None = None) ->
 
     membership = trainer._membership
     with (
-        patch.object(membership.manager, "heal_sources", {membership.manager.participating_rank(): 1}),
+        patch.object(membership.manager, "source_by_receiver", {membership.manager.participating_rank(): 1}),
         patch.multiple(membership._healer, _verify_members=lambda *_: None, _copy=copy),
     ):
         membership._heal()

@@ -29,7 +29,7 @@ class FakeManager:
 
     def __init__(self, groups: int = 1, *, rank: int = 0, step: int = 0) -> None:
         """Create the manager. ``rank`` is the index of this group among the ``groups`` participants."""
-        self.heal_sources: dict[int, int] = {}
+        self.source_by_receiver: dict[int, int] = {}
         self.groups = groups
         self.rank = rank
         self.step = step

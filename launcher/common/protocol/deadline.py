@@ -7,8 +7,9 @@ The timers expire in this order, so that the cheapest remedy comes first:
 2. If it cannot, the other groups' all-reduce times out (`launcher.train.exchange.group_network`).
 3. The guardian restarts it (`launcher.monitor.state.late_groups`).
 
-For example, with a timeout of 30 s and steps of 10 s, the deadline is 40 s. A late group drops out after 30 s, the
-all-reduce times out after 50 s, and the guardian restarts the group after 100 s.
+For example, with a timeout of 30 s and steps of 10 s, the deadline is 40 s. No timer expires at the deadline itself: a
+late group drops out after 30 s, the all-reduce times out after 50 s, and the guardian restarts the group after 100 s.
+A *stuck* group, which has produced no gradient for a whole step, can drop out once the others have waited 4 s.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ STUCK_SECONDS = 4.0
 #: is short because the other groups wait for a hung group that cannot drop out.
 PROGRESS_TIMEOUT_SECONDS = 8.0
 PROGRESS_TIMEOUT_STEPS = 5.0
-#: The deadline doubles at most this often. By then, the guardian has restarted a group that is merely slow.
+#: The deadline doubles at most this many times. By then, the guardian has restarted a group that is merely slow.
 MAX_DOUBLINGS = 5
-#: A group is slow, and has not merely stalled, once it has dropped out this often without committing a step.
+#: A group is slow, and has not merely stalled, once it has dropped out this many times without committing a step.
 MAX_DROP_OUTS = 3
 #: Number of recent steps from which the typical duration is computed.
 DURATIONS_KEPT = 15
@@ -45,7 +46,7 @@ class Deadline:
     step_seconds: float = 0.0
     """The typical duration of a step. In a step that takes minutes, a slightly slower GPU finishes much later."""
     failures: int = 0
-    """The failures that `DeadlineTracker.count_try` has counted. Each one doubles the deadline."""
+    """The failures that `DeadlineTracker.record_try` has counted. Each one doubles the deadline."""
 
     @property
     def seconds(self) -> float:
@@ -59,7 +60,11 @@ class Deadline:
         return max(DROP_OUT_FRACTION * self.seconds, self.step_seconds)
 
     def stuck_drop_out(self, min_seconds: float) -> float:
-        """Return when a group that has stopped computing drops out, given that ``min_seconds`` are worth waiting."""
+        """Return when a group that has stopped computing drops out.
+
+        Args:
+            min_seconds: The time that is worth waiting, because a heal or a recent harmless delay takes that long.
+        """
         return min(self.drop_out, max(STUCK_SECONDS, min_seconds))
 
     @property
@@ -105,7 +110,7 @@ class DeadlineTracker:
         self._tries_since_commit = Counter[Hashable]()
         """How many steps each set of members has started since it last committed one."""
 
-    def count_try(self, members: Hashable, step: int) -> int:
+    def record_try(self, members: Hashable, step: int) -> int:
         """Record that ``members`` start ``step`` in a new quorum, and return how often to double the deadline.
 
         It doubles for each failure of this step. Failures of earlier steps, which the other groups completed without a
@@ -142,7 +147,7 @@ class DeadlineTracker:
         self._durations.append(duration)
         self.shortest_step = min(self.shortest_step, duration)
 
-        # The next step needs no quorum, so `count_try` does not see its first try.
+        # The next step needs no quorum, so `record_try` does not see its first try.
         self._step += 1
         self._tries = Counter({self._members: 1})
         self._tries_since_commit[self._members] = 1

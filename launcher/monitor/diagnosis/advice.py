@@ -110,8 +110,7 @@ class PlainCommandAdvice(Advice):
     def for_early_exit(self, *, has_known_error: bool) -> str:
         snapshot = self.snapshot
         for job in snapshot.slurm.jobs:
-            is_launcher_run = bool(job.name_override)
-            if should_requeue_task(snapshot.state, job) and not is_launcher_run:
+            if should_requeue_task(snapshot.state, job) and not job.is_launcher_run:
                 return f"No guardian has requeued its task: start one with `{_guardian_command(snapshot)}`"
         return super().for_early_exit(has_known_error=has_known_error)
 

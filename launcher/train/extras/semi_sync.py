@@ -47,7 +47,7 @@ from launcher.train.loop import BuiltinStep, Trainer
 from launcher.train.membership.departure import Departure
 from launcher.train.membership.group_progress import Progress, set_step
 from launcher.train.membership.heal import transfer_timeout
-from launcher.train.membership.membership import Membership, join_run
+from launcher.train.membership.membership import Membership, start_membership
 from launcher.train.quorum.collectives import StepFailedError, abort_step, gather_over_groups, max_over_ranks
 from launcher.train.quorum.manager import SingleGroupManager
 from launcher.train.quorum.step_manager import StepManager
@@ -85,7 +85,7 @@ def build_trainer(
         non_finite_cause=Cause.NOT_FINITE,  # Only this group is affected, and it can restart and heal from the others.
     )
     progress = SyncProgress(components)
-    membership = join_run(components, progress)
+    membership = start_membership(components, progress)
     return Trainer(
         components,
         membership,
@@ -366,7 +366,7 @@ class SemiSync(Synchronization):
         started = time.perf_counter()
         self._membership.require_quorum()
         try:
-            if not self._membership.try_start_step():
+            if not self._membership.try_ensure_quorum():
                 return False
             early_step = self._agree_on_early_sync(is_leaving=is_leaving)
         except StepFailedError:

@@ -27,11 +27,11 @@ from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import weight_hash
 from launcher.train.loop import Trainer, TrainingStep
 from launcher.train.membership.group_progress import StepProgress
-from launcher.train.membership.membership import Membership, join_run
+from launcher.train.membership.membership import Membership, start_membership
 from launcher.train.quorum.step_manager import StepManager
 from launcher.train.runtime.recorder import Recorder
 from launcher.train.step.validation import LOSS_SCALE
-from launcher.train.step_commit import Outcome, StepCommitter, StepResult
+from launcher.train.step_commit import StepCommitter, StepOutcome, StepResult
 from launcher.train.synchronization import EveryStepSync
 from launcher.train.titan_adapter import TitanAdapter
 
@@ -43,7 +43,7 @@ def build_trainer(config: JobConfig, recorder: Recorder, titan: TitanAdapter[Any
     """Build a trainer around torchtitan's own model and step, and join the run. All ranks must call this."""
     upstream: TitanAdapter[UpstreamModel] = replace(titan, build_model=UpstreamModel)
     components = RankComponents(config, recorder, upstream, settings, reducer_type=GradientAverager)
-    membership = join_run(components, StepProgress(components))
+    membership = start_membership(components, StepProgress(components))
     return Trainer(
         components,
         membership,
@@ -231,7 +231,7 @@ class TorchtitanStep(TrainingStep):
             scaled = (loss.double() / manager.num_participants() * LOSS_SCALE).to(torch.int64)
             message = self._committer.exchange(manager, scaled)
             results.append(self._committer.vote_and_clip(manager, step, message))
-            if results[0].outcome is not Outcome.UPDATE:
+            if results[0].outcome is not StepOutcome.UPDATE:
                 raise _NoUpdateError
 
         with contextlib.suppress(_NoUpdateError):

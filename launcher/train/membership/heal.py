@@ -127,7 +127,7 @@ class Healer:
     def _copy(self, manager: StepManager, tensors: Sequence[torch.Tensor]) -> None:
         if torch.accelerator.is_available():
             torch.accelerator.synchronize()  # Other streams may still use the tensors.
-        copy = self._network.plan_copy(manager.heal_sources)
+        copy = self._network.plan_copy(manager.source_by_receiver)
         chunks = copy.split(tensors)
         (most_chunks,) = max_over_ranks(len(chunks))
         for start in range(0, most_chunks, MESSAGES_PER_ROUND):

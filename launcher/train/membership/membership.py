@@ -104,13 +104,13 @@ class WeightsState(Enum):
 class Handshake(NamedTuple):
     """What the members of a new quorum have reported to each other."""
 
-    any_done_waiting: bool
+    any_group_is_done_waiting: bool
     """True if a member has waited long enough for the groups that have not started yet."""
-    any_has_trained: bool
+    any_group_has_trained: bool
     settings_match: bool
 
 
-def join_run(components: Components, progress: Progress) -> Membership:
+def start_membership(components: Components, progress: Progress) -> Membership:
     """Make this replica group a member of the run, and report it as ready. All ranks must call this."""
     membership = Membership(components, progress)
     membership.join()
@@ -187,6 +187,7 @@ class Membership:
 
     @property
     def needs_quorum(self) -> bool:
+        """Whether the next step needs a new quorum. Between steps, IN_STEP means that the previous step failed."""
         return self._state is not QuorumState.COMMITTED
 
     @property
@@ -236,9 +237,10 @@ class Membership:
 
         manager = TrainerManager(
             pg=self._process_group,
+            # torchft's state transfer is unused, because `_heal` copies the state over the gradients' transport.
             load_state_dict=None,
             state_dict=None,
-            min_replica_size=1,
+            min_replica_size=1,  # `min_replicas` applies only before the first step, in `_prepare_quorum`.
             use_async_quorum=False,
             init_sync=False,  # The shared seed already makes the initial weights equal.
             replica_id=f"replica_{self._recorder.replica}",
@@ -277,7 +279,7 @@ class Membership:
 
     # -- Starting a step -------------------------------------------------------------------------
 
-    def try_start_step(self) -> bool:
+    def try_ensure_quorum(self) -> bool:
         """Join a new quorum if the next step needs one, which blocks until the quorum forms.
 
         Returns:
@@ -290,7 +292,7 @@ class Membership:
         if self.needs_quorum:
             if not self._try_join_quorum():
                 return False
-        elif self._requests.retry:
+        elif self._requests.retry_transport:
             self._retry_transport()
         self._state = QuorumState.IN_STEP
         return True
@@ -311,7 +313,8 @@ class Membership:
         run_or_fail_step(manager, lambda: None)  # Fail on all ranks if the rendezvous failed on one.
         self._move_if_too_slow()
 
-        is_ready = self._load_unless_healing() and self._confirm_quorum()
+        is_quorum_valid = self._load_unless_healing()
+        is_ready = is_quorum_valid and self._prepare_quorum()
         if not is_ready:
             time.sleep(POLL_INTERVAL_SECONDS)
             return False
@@ -333,7 +336,7 @@ class Membership:
         """Exit, so that this group moves to another node, if the groups that are ahead train faster without it."""
         if not self._must_heal:  # This group may have the only copy of the latest weights.
             return
-        groups_ahead = self.manager.num_participants() - len(self.manager.heal_sources)
+        groups_ahead = self.manager.num_participants() - len(self.manager.source_by_receiver)
         if self._drop_outs.must_move(groups_ahead):
             problem = f"the replica group was too slow for {self._drop_outs.drop_outs} steps in a row"
             raise RankExit(f"error: {format_reason(Cause.UNFIT_NODE, problem)}", Cause.UNFIT_NODE, error=problem)
@@ -344,40 +347,42 @@ class Membership:
         with self._recorder.busy("network"):
             self._network.connect(self.manager)
 
-    # -- Confirming a quorum ---------------------------------------------------------------------
+    # -- Preparing a quorum ----------------------------------------------------------------------
 
-    def _confirm_quorum(self) -> bool:
+    def _prepare_quorum(self) -> bool:
         """Check, connect and heal the members of the quorum, or return False if they need another quorum."""
         manager = self.manager
-        some_are_missing = not self.has_trained and manager.num_participants() < self._expected_groups
-        if manager.quorum_id == self.quorum_id and not some_are_missing:
+        lacks_initial_groups = not self.has_trained and manager.num_participants() < self._expected_groups
+        if manager.quorum_id == self.quorum_id and not lacks_initial_groups:
             return self._continue_in_same_quorum()
 
-        any_must_heal = bool(manager.heal_sources)
-        if any_must_heal or not some_are_missing:
+        any_group_must_heal = bool(manager.source_by_receiver)
+        if any_group_must_heal or not lacks_initial_groups:
             self.record_busy()
         started = time.monotonic()
         handshake = self._exchange_handshake(now=started)
 
-        may_start_without_all = handshake.any_done_waiting or handshake.any_has_trained
-        waits_for_groups = some_are_missing and not may_start_without_all
-        any_waits, any_differs = max_over_ranks(waits_for_groups, not handshake.settings_match)
-        if any_differs:  # The new group exits, and the next quorum excludes it.
+        may_start_without_all = handshake.any_group_is_done_waiting or handshake.any_group_has_trained
+        waits_for_groups = lacks_initial_groups and not may_start_without_all
+        any_rank_waits, any_rank_differs = max_over_ranks(waits_for_groups, not handshake.settings_match)
+        if any_rank_differs:  # The new group exits, and the next quorum excludes it.
             return False
 
-        if any_must_heal or not any_waits:
+        if any_group_must_heal:  # Even while groups are missing, or each poll would need a new quorum ID.
             self._network.connect(manager)
-        if any_must_heal:  # Even while groups are missing, or each poll would need a new quorum ID.
             self._heal()
+        elif not any_rank_waits:
+            self._network.connect(manager)
         self._heal_waiter.forget_failures()
-        if handshake.any_has_trained:  # Only after the heal may this group save its weights.
+        if handshake.any_group_has_trained:  # Only after the heal may this group save its weights.
             self._weights = WeightsState.TRAINED
-        if any_waits:
+        if any_rank_waits:
             return False
 
         if self._recorder.rank == 0:
             self._saved_step.refresh()
-        if self._catch_up_with_checkpoint():
+        has_tried_checkpoint = self._catch_up_with_checkpoint()
+        if has_tried_checkpoint:  # The members may now differ, so the next quorum must compare them again.
             return False
         self._enter_quorum()
         self._recorder.record(GatheredEvent(seconds=round(time.monotonic() - started, 3)))
@@ -385,24 +390,26 @@ class Membership:
 
     def _continue_in_same_quorum(self) -> bool:
         """Confirm a quorum whose members are still connected, and so need no handshake."""
-        if self._requests.retry:
+        if self._requests.retry_transport:
             self._retry_transport()
-        return not self._catch_up_with_checkpoint()
+        has_tried_checkpoint = self._catch_up_with_checkpoint()
+        return not has_tried_checkpoint
 
     def _exchange_handshake(self, now: float) -> Handshake:
         """Compare with the same rank of every other member. If their settings differ, the new groups exit."""
         is_done_waiting = self.manager.num_participants() >= self._min_groups and now > self._start_deadline
         # The all-reduce takes the maximum, and the digests are equal if the maximum equals the minimum. Never change
         # the layout of this message, because it is how groups with different code are detected.
+        # Its third slot is unused.
         digest = self._settings_digest
         values = torch.tensor([is_done_waiting, self.has_trained, 0, digest, -digest], dtype=torch.int64)
         run_or_fail_step(self.manager, lambda: self._process_group.allreduce_max(values, heal_timeout(self._model)))
-        any_done_waiting, any_has_trained, _, max_digest, negated_min_digest = values.tolist()
+        any_group_is_done_waiting, any_group_has_trained, _, max_digest, negated_min_digest = values.tolist()
 
         settings_match = max_digest == -negated_min_digest
         if self.is_new and not settings_match:
             self._exit_on_mismatch()
-        return Handshake(bool(any_done_waiting), bool(any_has_trained), settings_match)
+        return Handshake(bool(any_group_is_done_waiting), bool(any_group_has_trained), settings_match)
 
     def _exit_on_mismatch(self) -> NoReturn:
         """Exit with an error because another group has different data, settings or GPUs."""
@@ -429,7 +436,7 @@ class Membership:
     def _agree_on_deadline(self) -> None:
         """Set the deadline of a new quorum's first step. A group that has healed may have missed earlier failures."""
         deadline = self._network.deadline
-        failures = deadline.count_try(self._process_group.member_ids, self.manager.current_step())
+        failures = deadline.record_try(self._process_group.member_ids, self.manager.current_step())
         deadline.on_quorum(self._max_over_groups(failures))
         deadline.expect(self._network.agreement.micro_batch_us / 1e6)
 
@@ -441,7 +448,7 @@ class Membership:
     @property
     def _must_heal(self) -> bool:
         """True if the quorum has assigned this group a source from which to copy the weights."""
-        return self.manager.participating_rank() in self.manager.heal_sources
+        return self.manager.participating_rank() in self.manager.source_by_receiver
 
     def _load_unless_healing(self) -> bool:
         """Make up for a deferred load, and return False if the lighthouse must compare the groups' steps again."""
@@ -459,7 +466,8 @@ class Membership:
         all_groups_were_lost = step > 0 and self._has_restarted
         if all_groups_were_lost:
             self._start_deadline = min(self._start_deadline, time.monotonic() + RESTART_WAIT_SECONDS)
-        return self.manager.current_step() == 0  # This group requested the quorum at step 0.
+        # The quorum was requested at step 0, so loading a later step invalidates its heal assignments.
+        return self.manager.current_step() == 0
 
     def _heal(self) -> None:
         """Copy the state to the members that lack it, or raise `StepFailedError`. All groups must call this."""
@@ -519,7 +527,7 @@ class Membership:
         return StepRequests(
             quorum=is_outdated or is_behind or self._quorum_each_step,
             leave=self._stop_request.is_set,
-            retry=self._network.is_retry_due,
+            retry_transport=self._network.is_retry_due,
         )
 
     def on_step_committed(self, requests: StepRequests) -> None:

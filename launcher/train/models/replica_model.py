@@ -360,17 +360,17 @@ class ReplicaModel(ABC):
         return gradient_clipping.clip_gradients(self.parameters(), max_norm, parts)
 
     def prepare_update(self, gradient_buffers: Sequence[torch.Tensor]) -> None:
-        """Collect the arguments for clipping and for the optimizer step, which stay in use until `discard_update`.
+        """Collect the arguments for clipping and the optimizer step, which are used until `release_prepared_update`.
 
         ``gradient_buffers`` are plain tensors that together hold each of this rank's gradient shards exactly once. An
         optimizer that cannot be prepared takes its ordinary step.
         """
-        self.discard_update()
+        self.release_prepared_update()
         self._gradient_buffers = gradient_buffers
         optimizers = [state.optimizer for state in self._optimizer_states if isinstance(state, AdamState)]
         self._updates = [PreparedUpdate(each) for each in optimizers if can_prepare(each)]
 
-    def discard_update(self) -> None:
+    def release_prepared_update(self) -> None:
         """Undo `prepare_update`, if it was called, and release its references to the step's gradients."""
         for update in self._updates:
             update.discard()

@@ -135,11 +135,11 @@ class TrainerManager(FailFastManager):
         return self.internals.quorum_id
 
     @property
-    def heal_sources(self) -> Mapping[int, int]:
-        return self._stand_ins.heal_sources
+    def source_by_receiver(self) -> Mapping[int, int]:
+        return self._stand_ins.source_by_receiver
 
     def start_quorum(self, *args: Any, weights_digest: int = 0, **kwargs: Any) -> None:
-        """Block until every rank of this group has a new quorum, whose `heal_sources` show who must heal.
+        """Block until every rank of this group has a new quorum, whose `source_by_receiver` show who must heal.
 
         All ranks must call this, with the same ``weights_digest``.
 
@@ -323,7 +323,7 @@ class SingleGroupManager:
 
     quorum_id = -1
     quorum_formed_at = 0.0
-    heal_sources: Mapping[int, int] = MappingProxyType({})
+    source_by_receiver: Mapping[int, int] = MappingProxyType({})
 
     def __init__(self) -> None:
         """Start at step 0 without an error."""

@@ -27,7 +27,7 @@ class StandInFilter:
     def __init__(self, replica_id: str) -> None:
         self.weights_digest = 0
         """A hash of the group's weights, which must be the same on all of its ranks."""
-        self.heal_sources: dict[int, int] = {}
+        self.source_by_receiver: dict[int, int] = {}
         """The result of `choose_heal_sources` for the latest quorum."""
         self._replica_id = replica_id
         self._quorum_id = -1
@@ -53,8 +53,8 @@ class StandInFilter:
             if quorum is None or (quorum is response and has_formed_too_early(quorum)):
                 time.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            self.heal_sources = choose_heal_sources(quorum, arguments["group_rank"])
-            is_unchanged = quorum.replica_ids == self._member_ids and not self.heal_sources
+            self.source_by_receiver = choose_heal_sources(quorum, arguments["group_rank"])
+            is_unchanged = quorum.replica_ids == self._member_ids and not self.source_by_receiver
             if quorum.quorum_id != self._quorum_id or is_unchanged:
                 self._quorum_id, self._member_ids = quorum.quorum_id, quorum.replica_ids
                 self._had_stand_ins = quorum is not response

@@ -33,7 +33,7 @@ class StepRequests(NamedTuple):
     """Requests for a new quorum, typically because another group is waiting to join."""
     leave: int = 0
     """Requests to leave the run. The group leaves when all groups next request a quorum."""
-    retry: int = 0
+    retry_transport: int = 0
     """Requests to retry a faster transport, which needs no new quorum."""
 
 

@@ -11,7 +11,7 @@ from torchft.local_sgd import DiLoCo, LocalSGD
 from launcher.train.extras.semi_sync import SemiSync
 from launcher.train.loop import Trainer
 from launcher.train.quorum.step_messages import StepRequests
-from launcher.train.step_commit import Outcome, StepResult
+from launcher.train.step_commit import StepOutcome, StepResult
 from launcher.train.synchronization import EveryStepSync
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def build_trainer(group: Group) -> Trainer:
 
 
 def committed(requests: StepRequests) -> StepResult:
-    return StepResult(Outcome.UPDATE, SimpleNamespace(loss=0, requests=requests))
+    return StepResult(StepOutcome.UPDATE, SimpleNamespace(loss=0, requests=requests))
 
 
 class SharedStep:
@@ -67,7 +67,7 @@ class SharedStep:
 
     def run(self, manager: Any, step: int) -> StepResult:
         requests = self._group.train_step(step)
-        return StepResult(Outcome.RETRY, UNUSED) if requests is None else committed(requests)
+        return StepResult(StepOutcome.RETRY, UNUSED) if requests is None else committed(requests)
 
 
 class LocalStep:

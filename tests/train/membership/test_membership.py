@@ -30,10 +30,10 @@ def test_states_follow_the_diagram(trainer: Make) -> None:
     membership = simulated_membership(trainer(), FakePeers(), manager := FakeManager(2))
     set_weights_state(membership, "DEFERRED")
     for action, state, weights, quorums in (
-        (membership.try_start_step, "IN_STEP", "INITIAL", 1),
+        (membership.try_ensure_quorum, "IN_STEP", "INITIAL", 1),
         (lambda: membership.on_step_committed(StepRequests()), "COMMITTED", "TRAINED", 1),
-        (membership.try_start_step, "IN_STEP", "TRAINED", 1),
-        (membership.try_start_step, "IN_STEP", "TRAINED", 2),  # The step has failed.
+        (membership.try_ensure_quorum, "IN_STEP", "TRAINED", 1),
+        (membership.try_ensure_quorum, "IN_STEP", "TRAINED", 2),  # The step has failed.
         (lambda: membership.on_step_committed(StepRequests(quorum=1)), "NEEDS_QUORUM", "TRAINED", 2),
         (membership.cut_off, "CUT_OFF", "TRAINED", 2),
         (membership.require_quorum, "CUT_OFF", "TRAINED", 2),
@@ -48,29 +48,29 @@ def test_group_with_different_settings_exits_while_others_continue(trainer: Make
     old = simulated_membership(trainer(), others, FakeManager(2, step=7))
     new = simulated_membership(trainer("--optimizer.lr=1e-3", name="new"), others, FakeManager(2, step=7))
     old.quorum_id = 0
-    new.manager.heal_sources = {0: 1}
+    new.manager.source_by_receiver = {0: 1}
     new._heal = pytest.fail
     others.settings = [old._settings_digest, new._settings_digest]
 
-    assert not old._confirm_quorum(), "the group should request another quorum"
+    assert not old._prepare_quorum(), "the group should request another quorum"
     with pytest.raises(SystemExit, match="another one have different training data, settings"):
-        new._confirm_quorum()
+        new._prepare_quorum()
     others.settings = [old._settings_digest]
-    assert old._confirm_quorum()
+    assert old._prepare_quorum()
 
 
 def test_group_with_different_gpu_type_exits(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """The group would initialize different random weights, or compute different gradients."""
     others = FakePeers()
     others.settings = [trainer()._membership._settings_digest]
-    assert simulated_membership(trainer(name="same"), others, FakeManager(2))._confirm_quorum()
+    assert simulated_membership(trainer(name="same"), others, FakeManager(2))._prepare_quorum()
 
     monkeypatch.setattr(
         "launcher.train.membership.membership.gpu_signature", lambda device, is_compared: "114 multiprocessors"
     )
     new = simulated_membership(trainer(name="new"), others, FakeManager(2))
     with pytest.raises(SystemExit, match=r"different .* GPU types.* \(here: 114 multiprocessors\)"):
-        new._confirm_quorum()
+        new._prepare_quorum()
 
 
 def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
@@ -80,7 +80,7 @@ def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
     others.are_lost = True
     membership = simulated_membership(trainer(), others, FakeManager(2))
     with pytest.raises(StepFailedError):
-        membership.try_start_step()
+        membership.try_ensure_quorum()
     assert membership.needs_quorum
 
 
@@ -88,19 +88,19 @@ def test_rank_waits_for_queued_groups_if_another_rank_does(trainer: Make, monkey
     """The first step waits for queued groups. The deadline has passed on rank 0, but not yet on rank 1."""
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(1))
     membership._expected_groups, membership._start_deadline = 2, 0.0
-    assert membership._confirm_quorum()
+    assert membership._prepare_quorum()
 
     set_weights_state(membership, "INITIAL")
     monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda waits, differs: [1, 0])
-    assert not membership._confirm_quorum()
+    assert not membership._prepare_quorum()
 
 
 def test_group_heals_while_it_waits_for_queued_groups(trainer: Make) -> None:
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(2))
-    membership._expected_groups, membership.manager.heal_sources = 3, {0: 1}
-    membership._heal = membership.manager.heal_sources.clear
-    assert not membership._confirm_quorum()
-    assert not membership.manager.heal_sources
+    membership._expected_groups, membership.manager.source_by_receiver = 3, {0: 1}
+    membership._heal = membership.manager.source_by_receiver.clear
+    assert not membership._prepare_quorum()
+    assert not membership.manager.source_by_receiver
 
 
 def test_failed_heal_spoils_only_a_new_group_which_then_neither_trains_nor_saves(trainer: Make) -> None:
@@ -121,12 +121,12 @@ def test_failed_heal_spoils_only_a_new_group_which_then_neither_trains_nor_saves
             heal_with(joiner, state, ConnectionError())
 
     with pytest.raises(SystemExit, match="a heal was interrupted"):
-        membership.try_start_step()
+        membership.try_ensure_quorum()
     membership._stop_request.is_set = True
     assert membership.decide_departure() is Departure.LEAVES
 
     heal_with(joiner, state)
-    assert membership.try_start_step()
+    assert membership.try_ensure_quorum()
     assert weight_hash(joiner._model.parameters()) == weight_hash(source._model.parameters())
     assert (manager.step, joiner._saves.lineage) == (1, source._saves.lineage)
 
@@ -150,7 +150,7 @@ def test_first_step_waits_for_all_groups_until_deadline_then_for_minimum(trainer
         membership.quorum_id = -1
         membership.manager.groups = groups
         membership._start_deadline = time.monotonic() + (0 if has_waited else 99)
-        assert membership._confirm_quorum() is starts
+        assert membership._prepare_quorum() is starts
 
 
 def test_wait_for_queued_groups_ends_once_any_group_has_trained(trainer: Make) -> None:
@@ -158,9 +158,9 @@ def test_wait_for_queued_groups_ends_once_any_group_has_trained(trainer: Make) -
     others = FakePeers()
     membership = simulated_membership(trainer(), others, FakeManager(3, step=50))
     membership._expected_groups = 4
-    assert not membership._confirm_quorum()
+    assert not membership._prepare_quorum()
     others.has_trained = True
-    assert membership._confirm_quorum()
+    assert membership._prepare_quorum()
 
 
 def test_group_does_not_reconnect_if_quorum_is_unchanged(trainer: Make) -> None:
@@ -174,9 +174,9 @@ def test_group_does_not_reconnect_if_quorum_is_unchanged(trainer: Make) -> None:
         return True
 
     membership._network.connect = connect
-    assert membership._confirm_quorum()
+    assert membership._prepare_quorum()
     membership.on_step_committed(StepRequests(quorum=3))
-    assert membership._confirm_quorum()
+    assert membership._prepare_quorum()
     assert len(connections) == 1
 
 
@@ -191,7 +191,7 @@ def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) 
     assert membership.manager.current_step() == 2
 
     set_weights_state(membership, "DEFERRED")
-    membership.manager.heal_sources = {0: 1}
+    membership.manager.source_by_receiver = {0: 1}
     instance._saves.load = lambda: pytest.fail("it can heal")
     assert membership._load_unless_healing()
 
@@ -217,14 +217,14 @@ def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_da
     membership = simulated_membership(late, FakePeers(), manager := FakeManager(1, step=1))
     late._saves.load = pytest.fail
     manager.load_state_dict = lambda state: setattr(manager, "step", state["step"])
-    assert [membership.try_start_step() for _ in range(2)] == [False, True]
+    assert [membership.try_ensure_quorum() for _ in range(2)] == [False, True]
     assert (manager.step, weight_hash(late._model.parameters())) == (1, initial)
     assert sorted(path.name for path in folder.iterdir()) == ["step-1", "step-2.damaged", "step-3.damaged"]
 
     del late._saves.load  # Only an intact checkpoint may be loaded.
     (tmp_path / "intact").rename(folder / "step-3")
     manager.quorum_id += 1
-    assert [membership.try_start_step() for _ in range(2)] == [False, True]
+    assert [membership.try_ensure_quorum() for _ in range(2)] == [False, True]
     assert (manager.step, weight_hash(late._model.parameters())) == (3, weight_hash(ahead._model.parameters()))
     assert late._saves.lineage == ahead._saves.lineage != ()
 
@@ -284,7 +284,7 @@ def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_i
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(3))
     membership.quorum_id = 1
     membership.on_step_committed(StepRequests())
-    assert membership.try_start_step()  # No commit follows, so this step has failed.
+    assert membership.try_ensure_quorum()  # No commit follows, so this step has failed.
     membership._stop_request.is_set = True
     assert membership.decide_departure() is Departure.STAYS, (
         "if only this group must leave, the next quorum shows whether it is the last"
@@ -308,7 +308,7 @@ def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: M
     for weights, departure in (("TRAINED", Departure.LEAVES_LAST), ("INITIAL", Departure.LEAVES)):
         membership = simulated_membership(trainer(name=weights), FakePeers(), NoQuorumManager(3))
         set_weights_state(membership, weights)
-        assert not membership.try_start_step()
+        assert not membership.try_ensure_quorum()
         assert membership.decide_departure() is departure
 
 

@@ -327,14 +327,14 @@ def test_pinned_torchft_forms_quorum_without_late_or_exited_group_given_stand_in
         assert [json.loads(handle)["id"] for handle in ahead.reconfigure_handles] == ahead.replica_ids
         assert ahead.quorum_id == behind.quorum_id > first.quorum_id
         assert (ahead.replica_rank, behind.replica_rank, ahead.replica_world_size, ahead.max_step) == (0, 1, 2, 7)
-        assert b._filter.heal_sources == c._filter.heal_sources == {1: 0}
+        assert b._filter.source_by_receiver == c._filter.source_by_receiver == {1: 0}
         assert (behind.heal, ahead.recover_dst_replica_ranks) == (False, []), "torchft must not heal"
 
         # The late group resumes. The IDs are those of the previous quorum, but the groups must reconnect.
         a.presence.update(first.quorum_id, 0)
         assert wait_until(lambda: not output.roll_call.has_absent_groups, 60)
         rejoined, *_ = [future.result() for future in [a.request(5), b.request(7), c.request(7)]]
-        assert (rejoined.replica_world_size, a._filter.heal_sources) == (3, {0: 1})
+        assert (rejoined.replica_world_size, a._filter.source_by_receiver) == (3, {0: 1})
         assert rejoined.quorum_id > ahead.quorum_id
 
         c.shut_down()

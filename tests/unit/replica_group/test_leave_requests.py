@@ -22,7 +22,7 @@ from launcher.replica_group.leave_requests import (
     LeaveRequests,
     leave_delay_fraction,
     listen_for_preemption,
-    prevent_requeue,
+    prevent_restart_after_preemption,
 )
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
@@ -45,7 +45,7 @@ def leave_requests() -> Iterator[LeaveRequests]:
     """Yield the leave requests of a group with running ranks, with the signal handlers installed."""
     numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
     previous_handlers = {number: signal.getsignal(number) for number in numbers}
-    requests = LeaveRequests(replica=0, notice=0.0, query_end_time=no_time_limit)
+    requests = LeaveRequests(leave_slot=0, notice=0.0, query_end_time=no_time_limit)
     requests.install_signal_handlers()
     requests.has_running_ranks = True
     yield requests
@@ -76,7 +76,7 @@ def test_run_cancellation_sets_leave_reason_and_cancel_timeout(leave_requests: L
 
 def test_earlier_time_limit_notice_gives_longer_leave_timeout() -> None:
     for replica, notice, timeout in ((0, 600.0, 540.0), (1, 600.0, LEAVE_TIMEOUT_SECONDS), (1, 3600.0, 1440.0)):
-        requests = LeaveRequests(replica=replica, notice=notice, query_end_time=no_time_limit)
+        requests = LeaveRequests(leave_slot=replica, notice=notice, query_end_time=no_time_limit)
         requests._leave_at = 0.0
         assert requests.leave_timeout() == pytest.approx(timeout)
 
@@ -142,7 +142,7 @@ def test_prevent_requeue_disables_requeue_unless_another_job_has_afterok_depende
 ) -> None:
     fake_run.on("squeue", out=f"{dependency}\n")
     fake_run.on("scontrol", "update")
-    prevent_requeue(Slurm(fake_run), "50_1")
+    prevent_restart_after_preemption(Slurm(fake_run), "50_1")
     assert (("scontrol", "update", "JobId=50_1", "Requeue=0") in fake_run.calls) == is_requeue_disabled
 
 

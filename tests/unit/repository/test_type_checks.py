@@ -20,7 +20,7 @@ class Mistake(NamedTuple):
 
 MISTAKES = {
     "manager method": Mistake("train/loop.py", "manager.num_participants()", "manager.num_members()"),
-    "model method": Mistake("train/loop.py", "self._model.discard_update()", "self._model.drop_update()"),
+    "model method": Mistake("train/loop.py", "self._model.release_prepared_update()", "self._model.drop_update()"),
     "reducer method": Mistake("train/step_commit.py", "self._gradients.assign_gradients()", "self._gradients.assign()"),
     "config field": Mistake("train/loop.py", "self._config.training.steps", "self._config.training.max_steps"),
     "rank setting read": Mistake("train/components.py", "settings.sums", "settings.sum"),

@@ -21,12 +21,12 @@ def test_drop_out_comes_before_all_reduce_timeout_and_that_before_restart(step_s
 
 def test_deadline_doubles_only_while_the_same_members_fail_the_same_step() -> None:
     tracker = DeadlineTracker(30.0)
-    assert [tracker.count_try(members, 5) for members in ("ab", "ab", "a", "ab")] == [0, 1, 0, 2]
+    assert [tracker.record_try(members, 5) for members in ("ab", "ab", "a", "ab")] == [0, 1, 0, 2]
     tracker.on_quorum(2)
     assert tracker.current.seconds == 120
     tracker.on_step_committed()
     assert tracker.current.failures == 0
-    assert [tracker.count_try("ab", step) for step in (6, 9)] == [1, 0]
+    assert [tracker.record_try("ab", step) for step in (6, 9)] == [1, 0]
 
 
 def test_deadline_follows_the_latest_step_until_the_next_quorum() -> None:

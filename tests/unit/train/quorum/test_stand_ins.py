@@ -40,7 +40,7 @@ def test_every_member_takes_part_in_repair_and_needs_new_quorum_id_for_it(place:
     member = StandInFilter(f"group{place}")
     assert [request(member, response("aaa", 1, place)) for _ in range(2)] == [1, 1]
     assert request(member, response("aab", 1, place), response("aab", 2, place)) == 2
-    assert member.heal_sources == {2: 0}
+    assert member.source_by_receiver == {2: 0}
 
 
 def test_quorum_is_rejected_if_only_stand_in_has_highest_step() -> None:

@@ -1,0 +1,48 @@
+"""Derive a replica group's progress from its events."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from launcher.common.events import Event
+from launcher.common.events.event_types import (
+    CommitEvent,
+    EndEvent,
+    HealEvent,
+    LoadedEvent,
+    ProgressEvent,
+    QuorumEvent,
+    StartEvent,
+)
+
+
+def highest_trained_step(events: Sequence[Event]) -> int:
+    """Return the step count after the furthest commit, ignoring syncs that only join the run, or 0 if there is none.
+
+    With LocalSGD and DiLoCo, a group joins the run through a sync to which it contributes nothing.
+    """
+    highest = 0
+    is_joining = False
+    for event in events:
+        if isinstance(event, ProgressEvent):
+            is_joining = event.joining
+        elif isinstance(event, CommitEvent) and event.committed and not is_joining:
+            highest = max(highest, event.step + 1)
+    return highest
+
+
+def steps_done(events: Sequence[Event]) -> int:
+    """Return the run's step count from the latest commit, quorum, heal or checkpoint load in ``events``, or else 0."""
+    for event in reversed(events):
+        if isinstance(event, CommitEvent) and event.committed:
+            return int(event.step) + 1
+        if isinstance(event, QuorumEvent | HealEvent | LoadedEvent) and event.step:
+            return int(event.step)
+    return 0
+
+
+def all_ranks_finished(events: Sequence[Event]) -> bool:
+    """Return True if at least one rank started and every rank that started reached the end of its script."""
+    started = {event.rank for event in events if isinstance(event, StartEvent)}
+    finished = {event.rank for event in events if isinstance(event, EndEvent)}
+    return bool(started) and started <= finished
