@@ -133,5 +133,5 @@ def _move_groups_with_lost_ports(affected: int, groups: int, lost_devices: set[s
         return
     if lost_devices:
         problem = f"InfiniBand link lost on {', '.join(sorted(lost_devices))}"
-        raise RankExit(f"error: {format_reason(Cause.UNFIT_NODE, problem)}", Cause.UNFIT_NODE, error=problem)
+        raise RankExit(format_reason(Cause.UNFIT_NODE, problem), Cause.UNFIT_NODE, error=problem)
     raise RuntimeError("a replica group lost an InfiniBand link, and moves to another node")

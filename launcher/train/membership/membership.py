@@ -339,7 +339,7 @@ class Membership:
         groups_ahead = self.manager.num_participants() - len(self.manager.source_by_receiver)
         if self._drop_outs.must_move(groups_ahead):
             problem = f"the replica group was too slow for {self._drop_outs.drop_outs} steps in a row"
-            raise RankExit(f"error: {format_reason(Cause.UNFIT_NODE, problem)}", Cause.UNFIT_NODE, error=problem)
+            raise RankExit(format_reason(Cause.UNFIT_NODE, problem), Cause.UNFIT_NODE, error=problem)
 
     def _retry_transport(self) -> None:
         """Renegotiate the transport within the current quorum, which also works while the lighthouse is down."""

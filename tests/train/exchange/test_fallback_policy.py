@@ -142,6 +142,7 @@ def test_group_that_lost_infiniband_port_exits_as_unhealthy_node_without_transpo
     assert isinstance(survivor, RuntimeError)
     assert isinstance(moved, RankExit)
     assert (moved.exit_info.cause, moved.exit_info.error) == (Cause.UNFIT_NODE, "InfiniBand link lost on mlx5_1")
+    assert str(moved) == "unfit node: InfiniBand link lost on mlx5_1"
 
     run.lost_ports = set()
     run.start(1)
