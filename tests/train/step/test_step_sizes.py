@@ -132,7 +132,8 @@ def test_chain_of_resumes_with_different_batch_schedules_reads_each_sample_once(
 def test_batch_schedule_survives_restart_but_loading_its_checkpoint_by_initial_load_path_is_rejected(
     trainer: Callable[..., Any],
 ) -> None:
-    run = submit(*FLAGS, "--training.steps=8", batch_schedule=SIZES)
+    # If an earlier save were still running, the save of step 6 would be skipped.
+    run = submit(*FLAGS, "--training.steps=8", "--checkpoint.interval=6", batch_schedule=SIZES)
     expected = train(run)
     (run.run.checkpoints / "step-8").rename("final")
     run.run.events(0).unlink()
