@@ -102,8 +102,9 @@ def slurm_with_preemption(fake_run: FakeRun, kind: str, seconds: int) -> Slurm:
     return Slurm(fake_run)
 
 
+@pytest.mark.parametrize("signaled_first", ["shell", "sleep"])
 def test_preemption_listener_fires_when_its_slurm_step_gets_sigterm(
-    fake_run: FakeRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    signaled_first: str, fake_run: FakeRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "srun").write_text(FAKE_SRUN)
     (tmp_path / "srun").chmod(0o755)
@@ -118,10 +119,12 @@ def test_preemption_listener_fires_when_its_slurm_step_gets_sigterm(
 
     assert wait_until(lambda: step_pid() != "", 20.0)
     assert not preempted.is_set()
-    assert wait_until(lambda: bool(psutil.Process(int(step_pid())).children()), 20.0), (
+    shell = psutil.Process(int(step_pid()))
+    assert wait_until(lambda: [child.name() for child in shell.children()] == ["sleep"], 20.0), (
         "the step did not install its signal trap"
     )
-    os.kill(int(step_pid()), signal.SIGTERM)
+    victim = shell if signaled_first == "shell" else shell.children()[0]
+    victim.terminate()
     assert preempted.wait(20.0)
 
 
