@@ -101,13 +101,14 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
     }
     is_scaled = rope.scaling == "yarn" and rope.rope_factor > 1
     dense_width = dense[0].w13.out_features if dense else width
+    query_rank = attention.q_lora_rank or None
     return {
         "architectures": ["DeepseekV3ForCausalLM"],
         "model_type": "deepseek_v3",
         "intermediate_size": dense_width,
         "first_k_dense_replace": len(dense),
         "num_key_value_heads": attention.n_heads,
-        "q_lora_rank": attention.q_lora_rank or None,
+        "q_lora_rank": query_rank,
         "kv_lora_rank": attention.kv_lora_rank,
         "qk_nope_head_dim": attention.qk_nope_head_dim,
         "qk_rope_head_dim": attention.qk_rope_head_dim,
