@@ -102,6 +102,7 @@ def _run_attempts(context: TaskContext, env: Mapping[str, str], *, requeue_at_li
     )
     job.check_job(is_requested=requeue_at_limit)
     with background_thread(job.listen_for_node_loss, LISTENER_EXIT_TIMEOUT_SECONDS):
+        signals.install_signal_handlers()
         launcher_code = launcher.run().code
 
     command_code = workload.exit_code(launcher.attempt)
