@@ -17,6 +17,7 @@ from benchmarks.support.scaled_run import (
     POWER_LOSS,
     SAVE,
     STALL,
+    Event,
     Record,
 )
 from benchmarks.support.scaled_systems import COMPARED_SYSTEMS, TWO_NODE_GROUPS
@@ -51,10 +52,16 @@ def format_table(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([header, "|---" * len(rows[0]) + "|", *body])
 
 
+def measured_events(records: Sequence[Record]) -> list[Event]:
+    names = {name for record in records for name in record["lost_seconds"]}
+    return [event for event in COLUMNS if event.name in names]
+
+
 def measured_table(records: Sequence[Record]) -> str:
-    rows = [["", *(event.name for event in COLUMNS)]]
+    events = measured_events(records)
+    rows = [["", *(event.name for event in events)]]
     for system in (*COMPARED_SYSTEMS, TWO_NODE_GROUPS):
-        cells = [format_losses(losses(records, system.name, event.name)) for event in COLUMNS]
+        cells = [format_losses(losses(records, system.name, event.name)) for event in events]
         if any(cells):
             rows.append([system.name, *cells])
     return format_table(rows)
@@ -65,14 +72,32 @@ def format_tcp_steps(records: Sequence[Record]) -> str:
     return "; ".join(f"{record['system']}: {statistics.median(record['step_seconds']):.1f} s" for record in tcp_records)
 
 
+def describe_events(records: Sequence[Record]) -> str:
+    """Return a paragraph for each measured event that needs an explanation."""
+    paragraphs = {
+        KILL: """**A group restarts in seconds here, and in minutes on a real cluster.** While it is missing, the fixed
+batch loses a third of its throughput, the other systems with replica groups lose a quarter, and HSDP waits.""",
+        HANG: """**The hang is a best case.** With NCCL overlap, a GPU that hangs after its first gradients cannot drop
+out, so the other groups wait for their all-reduce timeout. A stall can make a group drop out and heal, and then costs
+the kit more than waiting would. A group of two nodes is late in the same way when its second node loses power, because
+its first node still sends heartbeats.""",
+        LONG_ABSENCE: f"""**{LONG_ABSENCE.name}** stands for a realistic restart (one run). No spare node is available
+until the lost node returns.""",
+        LOGIN_NODE_LOSS: """**The login node** loses power, and each system's processes on it are restarted as soon as
+it is back (one run).""",
+        KILL_OVER_TCP: f"""**With TCP only** (one run), the gradient exchange takes {scale.TCP_EXCHANGE_SECONDS:.0f} s
+and every heal {scale.HEAL_SECONDS:.0f} s, as over IP at 7 GB/s. torchft's timeouts cover both, and no system reconnects
+NCCL. Steps without failures are slower too ({format_tcp_steps(records)}).""",
+    }
+    return "\n\n".join(paragraphs[event] for event in measured_events(records) if event in paragraphs)
+
+
 def format_report(records: Sequence[Record]) -> str:
     """Return the section of the results page."""
     runs = len(losses(records, COMPARED_SYSTEMS[0].name, KILL.name))
-    spread = f"The last three columns are from one run each, and the others show the median and range of {runs} runs."
-    if runs == 1:
-        spread = "Each cell is from one run."
+    spread = "from one run each" if runs == 1 else f"as the median and range of {runs} runs"
     text = f"""\
-The table shows the training time lost per event. {spread}
+The table shows the training time lost per event, {spread}:
 
 {measured_table(records)}
 
@@ -80,19 +105,7 @@ The table shows the training time lost per event. {spread}
 of that period need without failures. It includes repeated steps, missing groups and heals. HSDP also loses the steps
 since its latest checkpoint, which the table omits.
 
-**A group restarts in seconds here, and in minutes on a real cluster.** The column "{LONG_ABSENCE.name}" shows that
-case: no spare node is available until the lost node returns. Meanwhile, the fixed batch loses a third of its
-throughput, the other replica groups lose a quarter, and HSDP waits.
-
-**The hang is a best case.** With NCCL overlap, a GPU that hangs after its first gradients cannot drop out, so the other
-groups wait for their all-reduce timeout. A stall can make a group drop out and heal, and then costs the kit more than
-waiting would. A group of two nodes is late in the same way when its second node loses power, because its first node
-still sends heartbeats.
-
-**The login node** loses power, and each system's processes on it are restarted as soon as it is back.
-
-**With TCP only,** the gradient exchange takes {scale.TCP_EXCHANGE_SECONDS:.0f} s and every heal
-{scale.HEAL_SECONDS:.0f} s, as over IP at 7 GB/s. Steps without failures are slower too ({format_tcp_steps(records)}).
+{describe_events(records)}
 
 ### Scale model
 
@@ -105,8 +118,8 @@ two cores, so this benchmark is too coarse to compare their step times on Infini
 Links are throttled to {scale.LINK_BYTES_PER_SECOND / 1e6:.0f} MB/s, so that the gradient exchange takes the
 {scale.EXCHANGE_SECONDS} s calculated for the 8B job on InfiniBand. The kit and `PGTransport` heal at that speed. Stock
 torchft heals over IP, so its state is padded until a heal takes {scale.HEAL_SECONDS:.0f} s. A checkpoint load is
-delayed by as much, and a save by {scale.SAVE_SECONDS:.0f} s. Except with TCP only, every system sleeps for an assumed
-{scale.RECONNECT_SECONDS:.0f} s whenever it would reconnect NCCL.
+delayed by as much, and a save by {scale.SAVE_SECONDS:.0f} s. Every system sleeps for an assumed
+{scale.RECONNECT_SECONDS:.0f} s whenever it would reconnect NCCL. torchft hides part of that behind its forward pass.
 
 The kit runs as in the README, with the timeouts of its 8B config. The hang is the first event of its run, because the
 kit waits longer for a late group in the hour after a stall.
@@ -114,9 +127,9 @@ kit waits longer for a late group in the hour after a stall.
 The baselines run torchtitan 0.2.2's own trainers under a `torchrun` that restarts ranks by forking, as the kit does. A
 loop resubmits a missing group or skips Slurm's requeue delay. Their timeouts barely outlast the stall and a heal:
 {scaled_systems.COLLECTIVE_TIMEOUT_SECONDS} s for collectives within a job and with `PGTransport`, and
-{scaled_systems.ALL_REDUCE_TIMEOUT_SECONDS} s between the groups of stock torchft. With TCP only, they also cover the
-slower exchange. A longer stall would restart the baselines. torchft also gets the kit's heartbeat timeout, a quorum
-timeout that outlasts the login node's outage, and a join timeout of one step more than its timeout between groups. With
+{scaled_systems.ALL_REDUCE_TIMEOUT_SECONDS} s between the groups of stock torchft.
+A longer stall would restart the baselines. torchft also gets the kit's heartbeat timeout, a quorum
+timeout that outlasts a lighthouse outage, and a join timeout of one step more than its timeout between groups. With
 a join timeout of 2 s or 10 s, stock torchft livelocked: each heal left another group behind. Samples that it repeats
 after a restart count as new."""
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 120) for part in text.split("\n\n"))

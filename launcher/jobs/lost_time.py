@@ -57,8 +57,8 @@ class Assumptions:
     queue: float = assume(0, "time until a replacement node is available")
     start: float = assume(5, "time from the start of a new job to its first step")
     again: float = assume(1, "time from a restart on the same nodes to the first step")
-    # The pause benchmark's loss per failure, less the missing group's work, which the model counts separately.
-    pause: float = assume(0.06, "total pause of the surviving replica groups when a group is lost and rejoins")
+    # The goodput benchmark's loss per failure, less the missing group's work, which the model counts separately.
+    pause: float = assume(0.13, "total pause of the surviving replica groups when a group is lost and rejoins")
     # On average, half of this interval is recomputed after a failure.
     checkpoints: float = assume(30, "checkpoint interval")
     save: float = assume(5, "seconds for which a checkpoint stops training; used only to tune the interval")
@@ -68,7 +68,7 @@ class Assumptions:
     network: float = assume(GPUS_PER_NODE * INFINIBAND_GPU_BANDWIDTH / 1e9, "InfiniBand bandwidth per node in GB/s")
     ethernet: float = assume(ETHERNET_NODE_BANDWIDTH / 1e9, "Ethernet bandwidth per node in GB/s")
     hidden: float = assume(0.91, "maximum seconds of gradient exchange that overlap with the backward pass")
-    # Like `pause`, this comes from the pause benchmark. The first node's heartbeats hide a power loss of the others.
+    # Like `pause`, this comes from the goodput benchmark. The first node's heartbeats hide a power loss of the others.
     multinode: float = assume(0.05, "additional pause if the lost replica group has several nodes")
 
     @property

@@ -55,11 +55,11 @@ def test_host_overhead_in_step_time_model_matches_step_cost_benchmark():
 
 
 @pytest.mark.torch
-def test_pauses_in_lost_time_model_match_pause_benchmark():
+def test_pauses_in_lost_time_model_match_goodput_benchmark():
     from benchmarks.support.goodput_report import FAILURE_SHARES
     from benchmarks.support.scaled_systems import ELASTIC, TWO_NODE_GROUPS
 
-    runs = json.loads((REPOSITORY / "benchmarks" / "results" / "pause.json").read_text())["runs"]
+    runs = json.loads((REPOSITORY / "benchmarks" / "results" / "goodput.json").read_text())["runs"]
 
     def pauses(system, failure):
         return [

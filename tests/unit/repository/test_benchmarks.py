@@ -99,12 +99,12 @@ def test_published_results_name_their_commit_and_an_existing_benchmark_script():
 
 def test_readme_table_repeats_the_medians_of_the_goodput_benchmark():
     def medians(page):
-        row = r"(?m)^\| (The kit, \w+ batch|Stock torchft|HSDP with requeue)[^|]*(\| [\d.]+ s .*)"
+        row = r"(?m)^\| (The kit, \w+ batch|Stock torchft|torchft with|HSDP with)[^|]*(\| [\d.]+ s .*)"
         rows = re.findall(row, page.read_text())
-        return {name: re.findall(r"\| ([\d.]+) s", cells)[:5] for name, cells in reversed(rows)}
+        return {name: re.findall(r"\| ([\d.]+) s", cells)[:4] for name, cells in reversed(rows)}
 
     published = medians(results.RESULTS / "README.md")
-    assert len(published) == 4
+    assert len(published) == 5
     assert medians(results.REPOSITORY / "README.md") == published
 
 
