@@ -11,8 +11,8 @@ from launcher.common.protocol.exit_causes import Cause, Next
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.attempt import Attempt
+from launcher.replica_group.attempt_progress import highest_trained_step
 from launcher.replica_group.outcomes import Recovery
-from launcher.replica_group.progress import highest_trained_step
 from launcher.replica_group.restart_policy import SETUP_CAUSES, FailureRecord, decide, load_failures, save_failure
 from launcher.run.setup_advice import suggest_fallback
 

@@ -10,7 +10,7 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.events.event_types import WeightsEvent
 from launcher.common.events.launcher_log import read_recent_events
-from launcher.replica_group.progress import highest_trained_step
+from launcher.replica_group.attempt_progress import highest_trained_step
 from launcher.run.directory import RunDir
 from tests.support.data_files import write_tokens
 from tests.support.processes import rank_of

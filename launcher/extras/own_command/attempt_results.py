@@ -17,7 +17,7 @@ from launcher.extras.own_command.processes.stop_signals import StopSignal, lates
 from launcher.extras.own_command.saves import saved_checkpoints
 from launcher.node.exit_diagnosis import Failure
 from launcher.replica_group.attempt import Attempt
-from launcher.replica_group.progress import all_ranks_finished
+from launcher.replica_group.attempt_progress import all_ranks_finished
 from launcher.replica_group.restart_policy import FailureRecord
 
 #: Run time that counts as one step for a script that reports no steps. Such a script has made progress if it ran longer

@@ -25,7 +25,7 @@ from launcher.extras.own_command.saves import saved_checkpoints
 from launcher.node.hangs.blocking_ranks import Progress, blame_lingering_ranks
 from launcher.replica_group.all_ranks import inspect_all_ranks
 from launcher.replica_group.attempt import MAILBOX_POLL_INTERVAL_SECONDS, Attempt
-from launcher.replica_group.progress import steps_done
+from launcher.replica_group.attempt_progress import steps_done
 
 #: Interval between reads of the loss from a command's log.
 POLL_INTERVAL_SECONDS = 5.0

@@ -9,7 +9,7 @@ import pytest
 
 from launcher.common.events import Event
 from launcher.common.protocol.exit_causes import Cause, Next
-from launcher.replica_group.progress import highest_trained_step, steps_done
+from launcher.replica_group.attempt_progress import highest_trained_step, steps_done
 from launcher.replica_group.restart_policy import NODE_FAILURE_WINDOW_SECONDS, Decision, FailureRecord, decide
 
 #: Progress events of a group that uses a semi-sync method.
