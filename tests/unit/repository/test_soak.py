@@ -7,9 +7,19 @@ import argparse
 import pytest
 
 from benchmarks import soak
+from benchmarks.support.disturbances import DISTURBANCES
+from launcher.common.protocol.exit_causes import Cause
+from launcher.monitor.state.incidents import Evidence, EvidenceWeight, Incident
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_soak_schedule_of_thirty_failures_includes_every_kind(seed: int) -> None:
     options = argparse.Namespace(seed=seed, count=30, every=3.0, kinds=soak.DEFAULT_KINDS)
     assert {kind for _, kind, _ in soak.schedule(options)} == set(soak.DEFAULT_KINDS)
+
+
+@pytest.mark.parametrize(("cause", "has_passed"), [(Cause.UNFIT_NODE, True), (Cause.HANG, False)])
+def test_soak_requires_very_slow_group_to_move_instead_of_restarting_as_hung(cause: Cause, has_passed: bool) -> None:
+    incident = Incident(replica=1, opened_at=0.0, evidence=[Evidence(0.0, EvidenceWeight.DELIBERATE, cause, "")])
+    problems = DISTURBANCES["very-slow-group"].problems([incident], restarted=["replica 1"])
+    assert (not problems) is has_passed
