@@ -23,3 +23,9 @@ def test_soak_requires_very_slow_group_to_move_instead_of_restarting_as_hung(cau
     incident = Incident(replica=1, opened_at=0.0, evidence=[Evidence(0.0, EvidenceWeight.DELIBERATE, cause, "")])
     problems = DISTURBANCES["very-slow-group"].problems([incident], restarted=["replica 1"])
     assert (not problems) is has_passed
+
+
+@pytest.mark.parametrize(("last_hashes", "different"), [({"c"}, []), ({"c", "x"}, [2]), ({"c", "d", "x"}, [2])])
+def test_soak_compares_last_step_only_once_all_ranks_have_recorded_it(last_hashes, different) -> None:
+    actual = soak.without_partial_steps({1: {"a", "b"}, 2: last_hashes})
+    assert soak.compare(actual, {1: {"a", "b"}, 2: {"c", "d"}})["steps_that_differ"] == different
