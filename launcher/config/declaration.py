@@ -11,7 +11,7 @@ from pydantic import Field
 
 from launcher.run.run_kind import ALL_KINDS, RunKind
 
-#: Stands for the variable that consists of ``TFT_`` and the setting's name in upper case.
+#: Represents the variable that consists of ``TFT_`` and the setting's name in upper case.
 DERIVED_VARIABLE = "TFT_"
 
 

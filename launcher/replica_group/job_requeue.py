@@ -108,7 +108,7 @@ class JobRequeue:
 
         The step idles on the first node of a multi-node job. The launcher cannot shorten the delay itself: with
         ``proctrack/cgroup``, it is killed as soon as the job script exits. A signal to the job's steps ends the
-        listener, which is then started again. After any other exit, such as Slurm's rejection of a second listener, the
+        listener, which is then restarted. After any other exit, such as Slurm's rejection of a second listener, the
         job keeps Slurm's delay.
         """
         # The listener starts late so that a short command neither waits for it nor causes further Slurm requests.

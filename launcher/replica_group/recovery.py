@@ -23,7 +23,7 @@ BuildRecord = Callable[[Attempt, Failure, int], FailureRecord]
 def apply_restart_policy(
     attempt: Attempt, failure: Failure, build_record: BuildRecord, *, can_requeue: bool
 ) -> Recovery:
-    """Decide what follows a failure, and add the failure to the group's history on disk."""
+    """Choose the next action after a failure, and add the failure to the group's history on disk."""
     context = attempt.context
     settings = context.settings
     lease_dir = context.run.lease_dir(context.replica)

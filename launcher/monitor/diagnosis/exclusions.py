@@ -119,7 +119,7 @@ def count_spare_nodes(snapshot: Snapshot) -> int:
 
 
 def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved: bool) -> list[Node]:
-    """Return those of ``nodes`` that could host a run that now uses the nodes in ``used``."""
+    """Return the ``nodes`` that could host a run that now uses the nodes in ``used``."""
     if not used:
         return []
     gpus = min(node.gpus for node in used)

@@ -234,7 +234,7 @@ class SyncProgress(Progress):
         return group_digest(self._model.extra_state()) ^ self.synced_step
 
     def quorum_step(self, manager: StepManager) -> int:
-        """Return the step of the upcoming scheduled sync, or that of the state before its first commit."""
+        """Return the step of the upcoming scheduled sync, or the state's step before its first commit."""
         if self.needs_first_commit(manager):
             return self.synced_step
         return manager.current_step() * self.synchronizer.interval_steps
