@@ -16,7 +16,7 @@ import torch
 from torch.distributed import ProcessGroup, Work
 from torch.distributed.distributed_c10d import AllToAllOptions
 
-from launcher.train.exchange.transfer_checksum import TransferChecksum
+from launcher.train.exchange.transfer_checksum import WORD_BYTES, TransferChecksum
 
 #: The most that a rank sends in one message, to all of its receivers together. Each message has its own timeout.
 TCP_MESSAGE_BYTES = 8 << 20
@@ -40,6 +40,13 @@ def split_bytes(tensors: Iterable[torch.Tensor], chunk_bytes: int) -> list[Chunk
             chunks[-1].append(piece)
             free_bytes -= len(piece)
     return chunks
+
+
+def join_pieces(chunk: Chunk, device: torch.device) -> torch.Tensor:
+    """Return the chunk as one tensor on ``device``, aligned for the checksum. It may share the chunk's memory."""
+    pieces = [piece.to(device) for piece in chunk]
+    is_aligned = pieces[0].storage_offset() % WORD_BYTES == 0
+    return pieces[0] if len(pieces) == 1 and is_aligned else torch.cat(pieces)
 
 
 class Message(NamedTuple):
@@ -102,7 +109,7 @@ class StateCopy:
         sent = self._allocate(sum(sent_sizes))
         num_receivers = len(sent) // size
         if num_receivers:
-            content = torch.cat([piece.to(self.device) for piece in chunk])
+            content = join_pieces(chunk, self.device)
             checksum.add(content, num_receivers)
             sent.view(num_receivers, size).copy_(content)
 
