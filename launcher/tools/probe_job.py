@@ -282,8 +282,9 @@ def check_heal_time(settings: Settings, facts: Mapping[str, Any], error: str) ->
 
     ranks = settings.local_world_size * settings.nodes_per_replica
     seconds = on_disk.STATE_BYTES_PER_PARAMETER * facts["parameters"] / ranks / speed
+    duration = "less than 1 s" if seconds < 1 else f"about {format_duration(seconds)}"
     message = (
-        f"a group heals in about {format_duration(max(1.0, seconds))}, and all groups wait for it; each rank receives "
+        f"a group heals in {duration}, and all groups wait for it; each rank receives "
         f"{speed / 1e9:.3g} GB/s over {facts['heal_transport']}"
     )
     advice = "heals use the network of the gradients: use InfiniBand or RoCE, or set `interface` to a faster network"

@@ -254,6 +254,11 @@ def test_doctor_estimates_heal_time_from_measured_bandwidth_and_warns_if_it_is_l
     assert "set `interface`" in result.advice
 
 
+def test_doctor_does_not_round_a_fast_heal_up_to_one_second(settings: Settings) -> None:
+    facts = {**NODE, **MEASURED, "heal_bytes_per_second": 40e9}
+    assert "heals in less than 1 s," in probe_job.check_heal_time(settings, facts, "").message
+
+
 def test_doctor_reports_failed_trial_heal_with_its_error(settings: Settings) -> None:
     result = probe_job.check_heal_time(settings, NODE, "TimeoutError: timed out")
     assert (result.status, result.message) == (FAILED, "the test heal failed: TimeoutError: timed out")
