@@ -122,11 +122,26 @@ class ScaledRun:
         self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]
 
     def _throttle_links(self) -> None:
-        limit = f"tbf rate {self.network.value:.0f}bps burst 64kb latency 100ms"
+        """Limit the traffic between the workers, with a queue that is long enough not to drop packets.
+
+        Other traffic bypasses that queue, in which a heartbeat would wait for much longer than on a real link.
+        """
+        addresses = [self.cluster.machines.addresses[worker] for worker in self.cluster.workers]
+
+        def commands(device: str, peer_field: str) -> str:
+            lines = [
+                f"tc qdisc replace dev {device} root handle 1: htb",
+                f"tc class add dev {device} parent 1: classid 1:1 htb rate {self.network.value:.0f}bps "
+                "burst 64kb cburst 64kb quantum 65536",
+                f"tc qdisc add dev {device} parent 1:1 pfifo limit 100000",
+            ]
+            for peer in addresses:
+                lines.append(f"tc filter add dev {device} protocol ip u32 match ip {peer_field} {peer} flowid 1:1")
+            return " && ".join(lines)
+
         for worker in self.cluster.workers:
-            self.cluster.root(f"tc qdisc replace dev eth0 root {limit}", on=worker)
-            # The switch's port limits what the node receives.
-            self.cluster.root(f"tc qdisc replace dev {worker} root {limit}")
+            self.cluster.root(commands("eth0", "dst"), on=worker)
+            self.cluster.root(commands(worker, "src"))  # The switch's port limits what the node receives.
 
     def steps(self) -> list[Step]:
         return read_steps(self.cluster.home / "steps", counts_first_steps=not self.system.heals_in_first_step)

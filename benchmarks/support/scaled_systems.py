@@ -61,8 +61,9 @@ TORCHRUN = (
 
 TORCHFT_JOB = f"""#!/bin/bash
 #SBATCH --exclusive --mem=0 --no-requeue --open-mode=append
-export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCHFT_QUORUM_RETRIES=20 REPLICA_GROUP_ID=$1
+export TORCHFT_LIGHTHOUSE=http://login-0:29510 REPLICA_GROUP_ID=$1
 export TORCHFT_QUORUM_TIMEOUT_SEC=3600  # By default, a minute without the lighthouse would stop all groups.
+export TORCHFT_QUORUM_RETRIES=3600  # torchft spreads the retries over the timeout, so this is one per second.
 {TORCHRUN} --rdzv_endpoint=localhost:0 {TITAN_PROGRAM} --job.dump_folder=$HOME/dump/$1 \\
     --job.custom_config_module=torchtitan.components.ft.config --checkpoint.no-enable-ft-dataloader-checkpoints \\
     --fault_tolerance.enable --fault_tolerance.replica_id=$1 --fault_tolerance.group_size={GROUPS} \\
