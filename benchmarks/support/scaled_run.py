@@ -127,12 +127,12 @@ class ScaledRun:
         Other traffic bypasses that queue, in which a heartbeat would wait for much longer than on a real link.
         """
         addresses = [self.cluster.machines.addresses[worker] for worker in self.cluster.workers]
+        limit = f"rate {self.network.value:.0f}bps burst 64kb cburst 64kb quantum 65536"
 
         def commands(device: str, peer_field: str) -> str:
             lines = [
                 f"tc qdisc replace dev {device} root handle 1: htb",
-                f"tc class add dev {device} parent 1: classid 1:1 htb rate {self.network.value:.0f}bps "
-                "burst 64kb cburst 64kb quantum 65536",
+                f"tc class add dev {device} parent 1: classid 1:1 htb {limit}",
                 f"tc qdisc add dev {device} parent 1:1 pfifo limit 100000",
             ]
             for peer in addresses:
