@@ -128,6 +128,7 @@ def on_message(group, hook):
 
     def alltoall_base(received, sent, *arguments):
         if sent.dtype == torch.uint8:
+            sent = sent.clone()  # A fault in transit cannot change the state that the message is a view of.
             hook(next(numbers), sent)
         return WatchedGlooGroup.alltoall_base(group.gloo, received, sent, *arguments)
 

@@ -6,6 +6,7 @@ that neither send nor receive exchange empty messages, because an all-to-all req
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -40,6 +41,10 @@ def split_bytes(tensors: Iterable[torch.Tensor], chunk_bytes: int) -> list[Chunk
             chunks[-1].append(piece)
             free_bytes -= len(piece)
     return chunks
+
+
+def count_bytes(chunk: Chunk) -> int:
+    return sum(map(len, chunk))
 
 
 def join_pieces(chunk: Chunk, device: torch.device) -> torch.Tensor:
@@ -88,16 +93,19 @@ class StateCopy:
         """
         checksum = TransferChecksum()
         in_flight: deque[Message] = deque()
+        # Reuse the buffers, because new host memory is slow to write for the first time.
+        buffer_bytes = max(map(count_bytes, chunks), default=0) if self.is_receiver else 0
+        receive_buffers = itertools.cycle([self._allocate(buffer_bytes) for _ in range(MESSAGES_IN_FLIGHT)])
         for chunk in chunks:
-            in_flight.append(self._start_message(chunk, checksum))
+            in_flight.append(self._start_message(chunk, next(receive_buffers), checksum))
             if len(in_flight) == MESSAGES_IN_FLIGHT:
                 self._finish_message(in_flight.popleft(), checksum)
         while in_flight:
             self._finish_message(in_flight.popleft(), checksum)
         return checksum.total(self.device).cpu()
 
-    def _start_message(self, chunk: Chunk, checksum: TransferChecksum) -> Message:
-        size = sum(map(len, chunk))
+    def _start_message(self, chunk: Chunk, receive_buffer: torch.Tensor, checksum: TransferChecksum) -> Message:
+        size = count_bytes(chunk)
         sent_sizes = [0] * self.num_members
         received_sizes = [0] * self.num_members
         for receiver, source in self.sources.items():
@@ -106,18 +114,25 @@ class StateCopy:
             if receiver == self.member_index:
                 received_sizes[source] = size
 
-        sent = self._allocate(sum(sent_sizes))
-        num_receivers = len(sent) // size
-        if num_receivers:
-            content = join_pieces(chunk, self.device)
-            checksum.add(content, num_receivers)
-            sent.view(num_receivers, size).copy_(content)
-
-        received = self._allocate(sum(received_sizes))
+        num_receivers = sum(sent_sizes) // size
+        sent = self._pack(chunk, num_receivers, checksum) if num_receivers else self._allocate(0)
+        received = receive_buffer[: sum(received_sizes)]
         options = AllToAllOptions()
         options.timeout = self.timeout
         work = self.group.alltoall_base(received, sent, received_sizes, sent_sizes, options)
         return Message(chunk, sent, received, work)
+
+    def _pack(self, chunk: Chunk, num_receivers: int, checksum: TransferChecksum) -> torch.Tensor:
+        """Return the chunk's bytes once per receiver, in memory that the transport can read."""
+        content = join_pieces(chunk, self.device)
+        checksum.add(content, num_receivers)
+        needs_host_copy = self.over_tcp and self.device.type != "cpu"
+        if num_receivers == 1 and not needs_host_copy:
+            return content
+
+        sent = self._allocate(num_receivers * len(content))
+        sent.view(num_receivers, len(content)).copy_(content)
+        return sent
 
     def _finish_message(self, message: Message, checksum: TransferChecksum) -> None:
         message.work.wait()
