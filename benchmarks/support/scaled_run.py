@@ -122,26 +122,23 @@ class ScaledRun:
         self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]
 
     def _throttle_links(self) -> None:
-        """Limit the traffic between the workers, with a queue that is long enough not to drop packets.
+        """Limit the workers' links, with a queue that is long enough not to drop packets.
 
-        Other traffic bypasses that queue, in which a heartbeat would wait for much longer than on a real link.
+        Small packets bypass that queue. Heartbeats and pings would otherwise wait for seconds, unlike on a fast link.
         """
-        addresses = [self.cluster.machines.addresses[worker] for worker in self.cluster.workers]
         limit = f"rate {self.network.value:.0f}bps burst 64kb cburst 64kb quantum 65536"
+        shorter_than_512_bytes = "u16 0 0xfe00 at 2"
 
-        def commands(device: str, peer_field: str) -> str:
-            lines = [
-                f"tc qdisc replace dev {device} root handle 1: htb",
-                f"tc class add dev {device} parent 1: classid 1:1 htb {limit}",
-                f"tc qdisc add dev {device} parent 1:1 pfifo limit 100000",
-            ]
-            for peer in addresses:
-                lines.append(f"tc filter add dev {device} protocol ip u32 match ip {peer_field} {peer} flowid 1:1")
-            return " && ".join(lines)
+        def commands(device: str) -> str:
+            return f"""set -e
+                tc qdisc replace dev {device} root handle 1: htb default 1
+                tc class add dev {device} parent 1: classid 1:1 htb {limit}
+                tc qdisc add dev {device} parent 1:1 pfifo limit 100000
+                tc filter add dev {device} protocol ip u32 match {shorter_than_512_bytes} flowid 1:0"""
 
         for worker in self.cluster.workers:
-            self.cluster.root(commands("eth0", "dst"), on=worker)
-            self.cluster.root(commands(worker, "src"))  # The switch's port limits what the node receives.
+            self.cluster.root(commands("eth0"), on=worker)
+            self.cluster.root(commands(worker))  # The switch's port limits what the node receives.
 
     def steps(self) -> list[Step]:
         return read_steps(self.cluster.home / "steps", counts_first_steps=not self.system.heals_in_first_step)
