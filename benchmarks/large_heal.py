@@ -53,7 +53,8 @@ METHOD = """\
 Median of {repetitions} transfers between two ranks, timed until the state is in the receiver's own tensors. Only the
 kit's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
 state until the new one is verified. In training, all ranks of a group transfer their shards at the same time.
-The tensors are on the CPU. On GPUs, every TCP transport also copies them through host memory, which is not measured.
+The tensors are on the CPU, so the checksums and the transfer compete for the same cores. GPUs compute the checksums
+themselves, but every TCP transport then copies the tensors through host memory, which is not measured.
 With InfiniBand or RoCE, the kit and PGTransport use NCCL instead. torchtitan 0.2.2 always uses HTTPTransport with
 `num_chunks=0`."""
 

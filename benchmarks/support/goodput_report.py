@@ -84,7 +84,8 @@ its first node still sends heartbeats.""",
         LONG_ABSENCE: f"""**{LONG_ABSENCE.name}** stands for a realistic restart (one run). No spare node is available
 until the lost node returns.""",
         LOGIN_NODE_LOSS: """**The login node** loses power, and each system's processes on it are restarted as soon as
-it is back (one run).""",
+it is back (one run). torchft needs its lighthouse in every step, and retries it once per second. The kit needs one only
+when a step fails or a group joins. Neither happens during this outage, so no group waits for the takeover.""",
         KILL_OVER_TCP: f"""**With TCP only** (one run), the gradient exchange takes {scale.TCP_EXCHANGE_SECONDS:.0f} s
 and every heal {scale.HEAL_SECONDS:.0f} s, as over IP at 7 GB/s. torchft's timeouts cover both, and no system reconnects
 NCCL. Steps without failures are slower too ({format_tcp_steps(records)}).""",
@@ -116,7 +117,8 @@ any group but the first. `SlurmdTimeout` is 30 s. Host time is exaggerated for a
 two cores, so this benchmark is too coarse to compare their step times on InfiniBand.
 
 Links are throttled to {scale.LINK_BYTES_PER_SECOND / 1e6:.0f} MB/s, so that the gradient exchange takes the
-{scale.EXCHANGE_SECONDS} s calculated for the 8B job on InfiniBand. The kit and `PGTransport` heal at that speed. Stock
+{scale.EXCHANGE_SECONDS} s calculated for the 8B job on InfiniBand. Small packets, such as heartbeats, bypass the
+throttle. The kit and `PGTransport` heal at the link's speed. Stock
 torchft heals over IP, so its state is padded until a heal takes {scale.HEAL_SECONDS:.0f} s. A checkpoint load is
 delayed by as much, and a save by {scale.SAVE_SECONDS:.0f} s. Every system sleeps for an assumed
 {scale.RECONNECT_SECONDS:.0f} s whenever it would reconnect NCCL. torchft hides part of that behind its forward pass.
