@@ -133,5 +133,8 @@ loop resubmits a missing group or skips Slurm's requeue delay. Their timeouts ba
 A longer stall would restart the baselines. torchft also gets the kit's heartbeat timeout, a quorum
 timeout that outlasts a lighthouse outage, and a join timeout of one step more than its timeout between groups. With
 a join timeout of 2 s or 10 s, stock torchft livelocked: each heal left another group behind. Samples that it repeats
-after a restart count as new."""
+after a restart count as new.
+
+Both torchft baselines log no loss, which is in their favor. torchtitan sums the loss over the groups on a schedule that
+also counts failed steps. If only some groups fail a step, as after a lighthouse restart, every later sum times out."""
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 120) for part in text.split("\n\n"))

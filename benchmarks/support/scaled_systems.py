@@ -59,6 +59,8 @@ TORCHRUN = (
     f"--run-path --start-method=fork --max_restarts=100 --nproc_per_node={RANKS_PER_GROUP} --rdzv_backend=c10d"
 )
 
+#: This job does not log the loss. torchtitan sums it over the groups on a schedule that also counts failed steps, so
+#: once only some groups have failed a step, every such sum times out.
 TORCHFT_JOB = f"""#!/bin/bash
 #SBATCH --exclusive --mem=0 --no-requeue --open-mode=append
 export TORCHFT_LIGHTHOUSE=http://login-0:29510 REPLICA_GROUP_ID=$1
@@ -67,7 +69,8 @@ export TORCHFT_QUORUM_RETRIES=3600  # torchft spreads the retries over the timeo
 {TORCHRUN} --rdzv_endpoint=localhost:0 {TITAN_PROGRAM} --job.dump_folder=$HOME/dump/$1 \\
     --job.custom_config_module=torchtitan.components.ft.config --checkpoint.no-enable-ft-dataloader-checkpoints \\
     --fault_tolerance.enable --fault_tolerance.replica_id=$1 --fault_tolerance.group_size={GROUPS} \\
-    --fault_tolerance.process_group=gloo --fault_tolerance.process_group_timeout_ms=$ALL_REDUCE_TIMEOUT_MS
+    --fault_tolerance.process_group=gloo --fault_tolerance.process_group_timeout_ms=$ALL_REDUCE_TIMEOUT_MS \\
+    --metrics.log_freq=1000000
 """
 TORCHFT_LIGHTHOUSE = (
     "torchft_lighthouse --bind=0.0.0.0:29510 --min_replicas=1 --quorum_tick_ms=100 "
