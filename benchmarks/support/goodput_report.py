@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 import textwrap
+from collections import defaultdict
 from collections.abc import Sequence
 
 from benchmarks.support import scale, scaled_systems
@@ -72,6 +73,17 @@ def format_tcp_steps(records: Sequence[Record]) -> str:
     return "; ".join(f"{record['system']}: {statistics.median(record['step_seconds']):.1f} s" for record in tcp_records)
 
 
+def describe_commits(records: Sequence[Record]) -> str:
+    """Return a sentence that lists the commits, if ``--resume`` has combined runs from several."""
+    cases_by_commit = defaultdict[str, set[str]](set)
+    for record in records:
+        cases_by_commit[record["commit"]].add(record["case"])
+    if len(cases_by_commit) < 2:
+        return ""
+    commits = ", ".join(f"`{commit}` ({', '.join(sorted(cases))})" for commit, cases in cases_by_commit.items())
+    return f"The runs come from several commits, so compare only within a column: {commits}."
+
+
 def describe_events(records: Sequence[Record]) -> str:
     """Return a paragraph for each measured event that needs an explanation."""
     paragraphs = {
@@ -104,7 +116,7 @@ The table shows the training time lost per event, {spread}:
 
 **Time lost** is the time from the last step before an event until all ranks train again, less the time that the samples
 of that period need without failures. It includes repeated steps, missing groups and heals. HSDP also loses the steps
-since its latest checkpoint, which the table omits.
+since its latest checkpoint, which the table omits. {describe_commits(records)}
 
 {describe_events(records)}
 
