@@ -99,13 +99,17 @@ def test_published_results_name_their_commit_and_an_existing_benchmark_script():
 
 def test_readme_table_repeats_the_medians_of_the_goodput_benchmark():
     def medians(page):
-        row = r"(?m)^\| (The kit, \w+ batch|Stock torchft|torchft with|HSDP with)[^|]*(\| [\d.]+ s .*)"
-        rows = re.findall(row, page.read_text())
-        return {name: re.findall(r"\| ([\d.]+) s", cells)[:4] for name, cells in reversed(rows)}
+        table = re.search(r"(?m)^\| +\| Rank killed .*(\n\|.*)+", page.read_text())[0]
+        (_, *events), _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
+        return {
+            (system.partition(" (")[0], event): cell.partition(" (")[0]
+            for system, *cells in rows
+            for event, cell in zip(events, cells, strict=True)
+        }
 
-    published = medians(results.RESULTS / "README.md")
-    assert len(published) == 5
-    assert medians(results.REPOSITORY / "README.md") == published
+    repeated = medians(results.REPOSITORY / "README.md")
+    assert len(repeated) == 5 * 7
+    assert repeated.items() <= medians(results.RESULTS / "README.md").items()
 
 
 def test_benchmark_progress_ignores_partial_line_and_keeps_highest_step_after_rollback(tmp_path: Path) -> None:
