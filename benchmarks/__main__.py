@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-BENCHMARKS = ("step_cost.py", "step_messages.py", "large_heal.py", "comeback.py", "goodput.py")
+BENCHMARKS = ("step_cost.py", "step_messages.py", "large_heal.py", "goodput.py")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("machine", help="description of this machine for the results page")
