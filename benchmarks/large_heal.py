@@ -47,7 +47,7 @@ IN_PLACE = "The kit, in place"
 #: Weights and Adam's two moments in float32.
 LLAMA_8B_GIGABYTES = 12 * 8.03
 PAUSE_INTRODUCTION = """\
-The survivors pause a second time when a group rejoins, for as long as its heal takes. That time grows with the size of
+The other groups pause when a group rejoins, for as long as its heal takes. That time grows with the size of
 the training state. The last column extrapolates the largest transfer, for one node that receives the whole state."""
 METHOD = """\
 Median of {repetitions} transfers between two ranks, timed until the state is in the receiver's own tensors. Only the

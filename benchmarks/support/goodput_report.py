@@ -75,13 +75,13 @@ def format_tcp_steps(records: Sequence[Record]) -> str:
 
 def describe_commits(records: Sequence[Record]) -> str:
     """Return a sentence that lists the commits, if ``--resume`` has combined runs from several."""
-    cases_by_commit = defaultdict[str, set[str]](set)
+    events_by_commit = defaultdict[str, set[str]](set)
     for record in records:
-        cases_by_commit[record["commit"]].add(record["case"])
-    if len(cases_by_commit) < 2:
+        events_by_commit[record["commit"]].update(record["lost_seconds"])
+    if len(events_by_commit) < 2:
         return ""
-    commits = ", ".join(f"`{commit}` ({', '.join(sorted(cases))})" for commit, cases in cases_by_commit.items())
-    return f"The runs come from several commits, so compare only within a column: {commits}."
+    commits = ", ".join(f"`{commit}` ({'; '.join(sorted(names))})" for commit, names in events_by_commit.items())
+    return f"The runs come from several commits: {commits}."
 
 
 def describe_events(records: Sequence[Record]) -> str:
@@ -91,13 +91,14 @@ def describe_events(records: Sequence[Record]) -> str:
 batch loses a third of its throughput, the other systems with replica groups lose a quarter, and HSDP waits.""",
         HANG: """**The hang is a best case.** With NCCL overlap, a GPU that hangs after its first gradients cannot drop
 out, so the other groups wait for their all-reduce timeout. A stall can make a group drop out and heal, and then costs
-the kit more than waiting would. A group of two nodes is late in the same way when its second node loses power, because
+the kit more than waiting would. A group of two nodes also counts as hung when its second node loses power, because
 its first node still sends heartbeats.""",
         LONG_ABSENCE: f"""**{LONG_ABSENCE.name}** stands for a realistic restart (one run). No spare node is available
 until the lost node returns.""",
         LOGIN_NODE_LOSS: """**The login node** loses power, and each system's processes on it are restarted as soon as
 it is back (one run). torchft needs its lighthouse in every step, and retries it once per second. The kit needs one only
-when a step fails or a group joins. Neither happens during this outage, so no group waits for the takeover.""",
+when a step fails or a group joins. Neither happens during this outage, so no group waits for the takeover.
+The kit's figure includes switching to the new lighthouse and back.""",
         KILL_OVER_TCP: f"""**With TCP only** (one run), the gradient exchange takes {scale.TCP_EXCHANGE_SECONDS:.0f} s
 and every heal {scale.HEAL_SECONDS:.0f} s, as over IP at 7 GB/s. torchft's timeouts cover both, and no system reconnects
 NCCL. Steps without failures are slower too ({format_tcp_steps(records)}).""",
@@ -147,6 +148,7 @@ timeout that outlasts a lighthouse outage, and a join timeout of one step more t
 a join timeout of 2 s or 10 s, stock torchft livelocked: each heal left another group behind. Samples that it repeats
 after a restart count as new.
 
-Both torchft baselines log no loss, which is in their favor. torchtitan sums the loss over the groups on a schedule that
-also counts failed steps. If only some groups fail a step, as after a lighthouse restart, every later sum times out."""
+In the two outages of several minutes, the torchft baselines do not log their training loss, which is in their favor.
+torchtitan sums it over the groups on a schedule that also counts failed steps. If only some groups fail a step, as
+after a lighthouse restart, every later sum times out."""
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 120) for part in text.split("\n\n"))
