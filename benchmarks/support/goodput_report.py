@@ -93,7 +93,7 @@ batch loses a third of its throughput, the other systems with replica groups los
 out, so the other groups wait for their all-reduce timeout. A stall can make a group drop out and heal, and then costs
 the kit more than waiting would. A group of two nodes also counts as hung when its second node loses power, because
 its first node still sends heartbeats.""",
-        LONG_ABSENCE: f"""**{LONG_ABSENCE.name}** stands for a realistic restart (one run). No spare node is available
+        LONG_ABSENCE: f"""**{LONG_ABSENCE.name}** represents a realistic restart (one run). No spare node is available
 until the lost node returns.""",
         LOGIN_NODE_LOSS: """**The login node** loses power, and each system's processes on it are restarted as soon as
 it is back (one run). torchft needs its lighthouse in every step, and retries it once per second. The kit needs one only
