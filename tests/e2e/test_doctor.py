@@ -48,7 +48,9 @@ def test_doctor_deep_passes_on_healthy_cluster(shell: Workspace) -> None:
     assert re.search(
         r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s over TCP during an all-reduce", output
     )
-    assert re.search(r"ok       heal: a group heals in about [\d.]+ s, and all groups wait for it", output)
+    assert re.search(
+        r"ok       heal: a group heals in (less than 1|about [\d.]+) s, and all groups wait for it", output
+    )
 
 
 @pytest.mark.release
