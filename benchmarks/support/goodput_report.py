@@ -148,7 +148,7 @@ timeout that outlasts a lighthouse outage, and a join timeout of one step more t
 a join timeout of 2 s or 10 s, stock torchft livelocked: each heal left another group behind. Samples that it repeats
 after a restart count as new.
 
-In the two outages of several minutes, the torchft baselines do not log their training loss, which is in their favor.
+On InfiniBand, the torchft baselines do not log their training loss, which is in their favor.
 torchtitan sums it over the groups on a schedule that also counts failed steps. If only some groups fail a step, as
 after a lighthouse restart, every later sum times out."""
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 120) for part in text.split("\n\n"))
