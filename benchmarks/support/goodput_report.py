@@ -92,7 +92,8 @@ batch loses a third of its throughput, the other systems with replica groups los
         HANG: """**The hang is a best case.** With NCCL overlap, a GPU that hangs after its first gradients cannot drop
 out, so the other groups wait for their all-reduce timeout. A stall can make a group drop out and heal, and then costs
 the kit more than waiting would. A group of two nodes also counts as hung when its second node loses power, because
-its first node still sends heartbeats.""",
+its first node still sends heartbeats. At the very end of a step, such a group cannot drop out either, and the others
+wait until the guardian restarts it.""",
         LONG_ABSENCE: f"""**{LONG_ABSENCE.name}** represents a realistic restart (one run). No spare node is available
 until the lost node returns.""",
         LOGIN_NODE_LOSS: """**The login node** loses power, and each system's processes on it are restarted as soon as
