@@ -110,7 +110,7 @@ NCCL. Steps without failures are slower too ({format_tcp_steps(records)}).""",
 def format_report(records: Sequence[Record]) -> str:
     """Return the section of the results page."""
     runs = len(losses(records, COMPARED_SYSTEMS[0].name, KILL.name))
-    spread = "from one run each" if runs == 1 else f"as the median and range of {runs} runs"
+    spread = "from one run each" if runs == 1 else f"as the median and range of {runs} runs unless stated below"
     text = f"""\
 The table shows the training time lost per event, {spread}:
 

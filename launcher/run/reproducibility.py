@@ -70,7 +70,7 @@ class Reproducibility:
 
         result = f"not bit-reproducible ({result_reason})" if result_reason else "bit-reproducible"
         if self.is_elastic and not result_reason:
-            result += " with `--replay`, because failures change the batch size"
+            result += " only with `--replay`, because failures change the batch size"
         if reason := disabled_reason or check_reason:
             check = f"is off ({reason})"
         else:

@@ -182,7 +182,7 @@ def test_scaling_down_restores_full_elastic_batch_at_next_periodic_check_without
     monkeypatch.setattr("launcher.train.runtime.background_read.READ_TIMEOUT_SECONDS", 60)
     run = submit("--training.dataset=a", batch_schedule="elastic")
     monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.run.command_events_pattern))
-    assert "bit-reproducible with `--replay`" in run.text
+    assert "bit-reproducible only with `--replay`" in run.text
     instance, peers = start(run), Peers(2)
 
     def size_at(step: int, *, is_new_quorum: bool = False) -> int:
