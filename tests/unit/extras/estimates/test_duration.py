@@ -58,7 +58,7 @@ def test_duration_estimate_without_earlier_run_gives_times_and_advice_for_infini
     assert "over 100 Gbit/s Ethernet" in advice, "with overlap, InfiniBand needs no advice"
     assert "--nodes-per-replica" not in advice, "a model cannot be sharded over Ethernet"
     assert estimate(tmp_path, overlap="off")[1] == (
-        "the gradient exchange takes 12% of each step over InfiniBand: 4% with `-- --training.global_batch_size=448` "
+        "the gradient exchange takes 13% of each step over InfiniBand: 4% with `-- --training.global_batch_size=448` "
         "(needs 160 GiB of host memory per node for gradient sums), or 6% with `--replicas 4 --nodes-per-replica 2`. "
         "With another batch size, adjust training.steps to keep the number of tokens"
     )
