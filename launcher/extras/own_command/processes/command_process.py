@@ -376,12 +376,18 @@ class CommandProcess(Ranks):
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, number)
 
+    @property
+    def _has_started(self) -> bool:
+        """False if a signal or an error ended the attempt before `fork` started the command."""
+        return hasattr(self, "_process")
+
     def abort(self) -> None:
         """Start killing the command's process tree without waiting, but do nothing for ``srun torchrun`` and the like.
 
         `wait` kills such a command, so that pyxis can remove its image.
         """
-        if rank_launcher_index(self._spec.flags) is None or not is_srun(self._spec.flags):
+        is_srun_launcher = is_srun(self._spec.flags) and rank_launcher_index(self._spec.flags) is not None
+        if self._has_started and not is_srun_launcher:
             self._process.terminate()  # The wrapper process then kills all its descendants.
 
     def wait(self) -> None:
@@ -390,6 +396,10 @@ class CommandProcess(Ranks):
         For an srun, this first kills the processes in its container and waits up to `IMAGE_CLEANUP_TIMEOUT_SECONDS`.
         The command's remaining processes then get `EXIT_TIMEOUT_SECONDS` to exit.
         """
+        if not self._has_started:
+            self._exit_stack.close()
+            return
+
         deadline = time.monotonic() + IMAGE_CLEANUP_TIMEOUT_SECONDS
         while is_srun(self._spec.flags) and self._process.poll() is None and time.monotonic() < deadline:
             # pyxis removes the unpacked image when the last process in the container exits. If Slurm killed the step
