@@ -6,9 +6,8 @@ two trainers. Only the loader's dataset is replaced.
 
 from __future__ import annotations
 
-import itertools
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -23,13 +22,14 @@ Sample = tuple[dict[str, torch.Tensor], torch.Tensor]
 
 
 class Samples(IterableDataset[Sample]):  # type: ignore[misc]
-    """A `TokenDataset` in torchtitan's sample format. Each iteration starts at the first sample."""
+    """Some samples of a `TokenDataset` in torchtitan's format. Each iteration starts at the first of them."""
 
-    def __init__(self, tokens: TokenDataset) -> None:
+    def __init__(self, tokens: TokenDataset, numbers: Sequence[int]) -> None:
         self._tokens = tokens
+        self._numbers = numbers
 
     def __iter__(self) -> Iterator[Sample]:
-        for number in itertools.count():
+        for number in self._numbers:
             row = torch.from_numpy(self._tokens.batch(number, 1)[0])
             yield {"input": row[:-1]}, row[1:]
 
@@ -45,8 +45,12 @@ if __name__ == "__main__":
     config = ConfigManager().parse_args()
 
     def open_dataset(dataset_path: str, seq_len: int, **_: object) -> Samples:
-        is_training = dataset_path == config.training.dataset_path
-        return Samples(TokenDataset(dataset_path, seq_len, config.debug.seed if is_training else None))
+        if dataset_path == config.training.dataset_path:
+            return Samples(TokenDataset(dataset_path, seq_len, config.debug.seed), range(sys.maxsize))
+        # The built-in trainer validates on evenly spaced samples.
+        tokens = TokenDataset(dataset_path, seq_len, None)
+        count = config.validation.steps * config.validation.local_batch_size
+        return Samples(tokens, [index * len(tokens) // count for index in range(count)])
 
     text_datasets.HuggingFaceTextDataset = open_dataset
     main(Trainer)
