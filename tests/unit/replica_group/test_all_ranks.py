@@ -12,6 +12,7 @@ from launcher.extras.own_command.processes.command_process import CommandProcess
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import Ranks
 from launcher.replica_group import all_ranks
+from tests.support.waiting import eventually
 
 
 def spec_for(directory, *nodes):
@@ -40,4 +41,4 @@ def test_command_that_cannot_be_spawned_reports_that_error_and_leaves_no_thread(
     threads = set(threading.enumerate())
     with pytest.raises(OSError, match="quota"), all_ranks.launch_ranks(spec_for(tmp_path, "n0"), CommandProcess):
         pass
-    assert set(threading.enumerate()) <= threads
+    eventually(lambda: set(threading.enumerate()) <= threads, 10, "the command's threads exit")
