@@ -22,6 +22,12 @@ from tests.support.recorded_logs import unpack_recording
 HOSTILE_TEXT = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
 
 
+@pytest.fixture
+def _no_plots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Omit the plots, which take nearly all of the rendering time, from a page whose test reads only other parts."""
+    monkeypatch.setattr(page, "_plot_each_width", lambda plot: "")
+
+
 def run_report_command(monkeypatch: pytest.MonkeyPatch, run: RunDir, *flags: str) -> None:
     monkeypatch.setenv("TFT_OUTPUTS", str(run.path.parent.parent))
     monkeypatch.setattr("sys.argv", ["launcher", "report", run.name, *flags])
@@ -66,6 +72,7 @@ def test_event_with_zero_timestamp_does_not_change_report_start_time(recorded_ru
     assert min(span.start for lane in history.lanes.values() for span in lane) == start
 
 
+@pytest.mark.usefixtures("_no_plots")
 def test_report_lists_local_and_uploaded_checkpoints(recorded_run: RunDir) -> None:
     for step in 1000, 2000:
         (recorded_run.path / "checkpoint" / f"step-{step}").mkdir(parents=True)
@@ -173,6 +180,7 @@ def test_report_labels_groups_beyond_target_count_as_temporary_extras(recorded_r
     assert "1 more temporarily" in text
 
 
+@pytest.mark.usefixtures("_no_plots")
 def test_report_states_whether_run_is_reproducible_and_checked_for_silent_data_corruption(recorded_run: RunDir) -> None:
     history = report.read_history(recorded_run)
     with_manifest(history.state, hardware={"device": "cuda"}, compare_every=256)
