@@ -53,6 +53,8 @@ class SdcCheck:
         """This rank's digest of the warm-up, which all groups compute with the same tokens and initial weights."""
 
         self._inject_corruption = False
+        self._may_have_missed_verdict = False
+        """True from a mismatch until this group knows the verdict, which the others may reach without it."""
         signal.signal(WRONG_GRADIENTS, self._on_drill_signal)
 
     def _on_drill_signal(self, *_: object) -> None:
@@ -73,7 +75,14 @@ class SdcCheck:
         interval = step // self._interval_steps
         if (manager.quorum_id, interval) == self._latest_check:
             return
+        was_suspected = self._history.moved_replica == self._recorder.replica
         members = self._sync_history(manager)
+        is_new_suspect = self._history.moved_replica == self._recorder.replica and not was_suspected
+        if is_new_suspect and self._may_have_missed_verdict:
+            reason = f"replica group {self._recorder.replica} computed different gradients than another group"
+            raise RankExit(format_reason(Cause.UNFIT_NODE, reason), Cause.UNFIT_NODE)
+        self._may_have_missed_verdict = False
+
         if not self._history.is_disabled and not self._compare_warm_ups(manager, interval):
             self._compare(manager, step, gradient, members)
         self._latest_check = manager.quorum_id, interval
@@ -109,7 +118,10 @@ class SdcCheck:
                 self._history = replace(self._history, moved_replica=NONE)
             return
 
+        # The first group to reach a verdict fails the step, which may interrupt this exchange in the others.
+        self._may_have_missed_verdict = True
         second = compute()
+        self._may_have_missed_verdict = False
         digests = [
             GradientDigests(replica=replica, join_step=joined, first=first_digest, second=second_digest)
             for (replica, joined), first_digest, second_digest in zip(members, first, second, strict=True)

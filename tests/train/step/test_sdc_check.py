@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -143,3 +145,18 @@ def test_sdc_check_on_gpu_is_enabled_only_in_deterministic_mode(sdc_check: Any) 
         for is_deterministic in (False, True)
     ]
     assert intervals == [0, 4]
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_suspect_that_missed_the_verdict_moves_unless_it_has_moved_before(sdc_check: Any, has_moved: bool) -> None:
+    from launcher.train.quorum.collectives import StepFailedError
+
+    interrupted, retry = ThreeGroups(), ThreeGroups()
+    interrupted.past = 1 if has_moved else -1, 0
+    with pytest.raises(StepFailedError):
+        sdc_check.run_if_due(interrupted, 0, Mock(side_effect=[CORRECT_DIGEST + 1, StepFailedError]))
+
+    retry.past, retry.quorum_id = (1, 0), 2
+    with nullcontext() if has_moved else pytest.raises(SystemExit, match=r"^unfit node: replica group 1 computed"):
+        sdc_check.run_if_due(retry, 0, lambda *_: CORRECT_DIGEST + 1)
+    assert sdc_check._history.is_disabled == has_moved
