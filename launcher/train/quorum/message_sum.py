@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.distributed import ProcessGroup, Work
@@ -21,6 +22,9 @@ from torch.distributed import ProcessGroup, Work
 TAG = 0x5355
 #: Makes gloo use the process group's timeout.
 GROUP_TIMEOUT = timedelta(0)
+
+#: The sends of each process group's latest sum. gloo drops an unfinished send if nothing refers to it.
+_latest_sends: WeakKeyDictionary[ProcessGroup, list[Work]] = WeakKeyDictionary()
 
 
 def sum_words(
@@ -53,7 +57,7 @@ def sum_words(
         for extra_member in extra_members:
             messages.send(total, extra_member)
 
-    messages.wait_for_sends()
+    messages.keep_sends()
     return total
 
 
@@ -75,8 +79,8 @@ class _Messages:
             self._receives[peer] = buffer, self._group.recv([buffer], peer, TAG)
 
     def send(self, words: torch.Tensor, peer: int) -> None:
-        """Start sending ``words``, which must not change before `wait_for_sends` returns."""
-        self._sends.append(self._group.send([words], peer, TAG))
+        """Start sending a copy of ``words``."""
+        self._sends.append(self._group.send([words.clone()], peer, TAG))
 
     def receive(self, peer: int) -> torch.Tensor:
         """Wait for a peer's message and return it. The first call waits in the barrier while that message is sent."""
@@ -87,6 +91,9 @@ class _Messages:
         work.wait(self._timeout)
         return buffer
 
-    def wait_for_sends(self) -> None:
-        for work in self._sends:
-            work.wait(self._timeout)
+    def keep_sends(self) -> None:
+        """Let the sends finish in the background. Those of the previous sum arrived before this sum's barrier.
+
+        Works around: gloo in torch 2.13 waits until the timeout for a send to a connection that has just closed.
+        """
+        _latest_sends[self._group] = self._sends

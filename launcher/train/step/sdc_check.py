@@ -54,7 +54,7 @@ class SdcCheck:
 
         self._inject_corruption = False
         self._may_have_missed_verdict = False
-        """True from a mismatch until this group knows the verdict, which the others may reach without it."""
+        """True from a mismatch until this group reaches the verdict, which the others may reach without it."""
         signal.signal(WRONG_GRADIENTS, self._on_drill_signal)
 
     def _on_drill_signal(self, *_: object) -> None:

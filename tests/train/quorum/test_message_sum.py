@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
@@ -64,6 +66,44 @@ def stall_after_barrier(pipe: Connection, store: str, rank: int, world: int, is_
 def test_sum_with_a_member_that_stalls_after_the_barrier_ends_on_interrupt_or_timeout(is_interrupted: bool) -> None:
     with member_processes(2, stall_after_barrier, is_interrupted) as pipes:
         assert receive_result(pipes[0]) == (True, [5])
+
+
+def break_sends_after_barrier(pipe: Connection, store: str, rank: int, world: int) -> None:
+    """Member 0 receives both messages, but its own fail with EPIPE before gloo has noticed a closed connection."""
+    members = join_gloo_group(store, rank, world)
+
+    def barrier() -> None:
+        members.barrier(dist.BarrierOptions()).wait()
+        for connection in members._connections:
+            connection.shutdown(socket.SHUT_WR)
+
+    if rank == 0:
+        pipe.send(sum_words(torch.tensor([5]), members.parent, barrier, timedelta(seconds=100)).tolist())
+    else:
+        with contextlib.suppress(RuntimeError):
+            members.sum_message(torch.tensor([rank]))
+    pipe.recv()
+
+
+def test_sum_does_not_wait_for_a_send_to_a_closed_connection() -> None:
+    with member_processes(3, break_sends_after_barrier) as pipes:
+        assert receive_result(pipes[0]) == [8]
+
+
+def test_message_that_exceeds_the_socket_buffer_arrives_intact_after_its_sender_has_returned() -> None:
+    store = dist.HashStore()
+
+    def add(member: int) -> tuple[dist.ProcessGroupGloo, list[int]]:
+        group = dist.ProcessGroupGloo(store, member, 3, timedelta(seconds=30))
+        words = torch.full((2**21,), member + 1)
+        total = sum_words(words, group, lambda: group.barrier().wait())
+        values = [int(total[0]), int(total[-1])]
+        total[-1] = words[-1] = 0
+        return group, values
+
+    with ThreadPoolExecutor(3) as pool:
+        results = list(pool.map(add, range(3)))
+    assert [values for _, values in results] == [[6, 6]] * 3
 
 
 def vote_twice(rank: int) -> tuple[list[bool], list[int]]:
