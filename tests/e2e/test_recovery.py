@@ -56,7 +56,7 @@ def live_run(cluster: Workspace, sandbox: Sandbox, folder: Path) -> Iterator[Liv
         {
             "TFT_OUTPUTS": str(folder / "out"),
             "TFT_LIGHTHOUSE_HOST": "127.0.0.1",
-            "TFT_MIN_STEP_SECONDS": "0.3",
+            "TFT_MIN_STEP_SECONDS": "0.6",  # The last test repeats every step.
             "TFT_TIME_LIMIT_NOTICE": "4",
             "HF_TOKEN": SECRET,
         }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import json
 import multiprocessing
 import os
@@ -72,11 +73,15 @@ def serve(connection: Connection, folder: Path) -> None:
     """Run one training per request, and respond with each rank's error."""
     os.chdir(REPOSITORY)
     os.environ.update({**Settings(compare_every=0).rank_env(), "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1"})
+    gc.disable()  # Imports create many objects, and none of them is garbage.
     from launcher.train import trainer
 
     trainer.load_torchtitan(RankSettings.from_env())
     import launcher.train.loop  # noqa: F401
     from launcher.train import titan
+
+    gc.freeze()
+    gc.enable()
 
     base_flags = [
         f"--job.config_file={REPOSITORY / 'configs' / 'debug-cpu.toml'}",
