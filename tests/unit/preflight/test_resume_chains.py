@@ -134,7 +134,7 @@ def resume_argument(run: Submitted, checkpoint: Path, rng: random.Random) -> str
     return run.name
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(n, marks=pytest.mark.release) for n in range(8, 20))])
 def test_every_resume_in_random_chain_reads_samples_that_submit_reports_and_rejects_changed_data(seed: int) -> None:
     disk = Disk(rng := random.Random(seed))
     paths = [disk.create() for _ in range(3)]

@@ -99,13 +99,13 @@ def run_no_harm(*flags: str) -> None:
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize(("first", "count"), [(1, 30), pytest.param(31, 120, marks=pytest.mark.release)])
+@pytest.mark.parametrize(("first", "count"), [(1, 15), pytest.param(16, 135, marks=pytest.mark.release)])
 def test_hooks_lose_no_files_in_random_scripts(first: int, count: int) -> None:
     try_scripts(first, count)
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize(("first", "count"), [(151, 10), pytest.param(161, 40, marks=pytest.mark.release)])
+@pytest.mark.parametrize(("first", "count"), [(151, 5), pytest.param(156, 45, marks=pytest.mark.release)])
 def test_hooks_lose_no_files_if_backups_are_copies(first: int, count: int) -> None:
     try_scripts(first, count, "--copies")
 
