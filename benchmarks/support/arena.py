@@ -123,6 +123,7 @@ class Arena:
             slurm.cancel(*{job, *(task.array_job_id for task in slurm.run_jobs(run))})  # Replacements have other IDs.
             wait_for(lambda: not any(task.is_active for task in slurm.run_jobs(run)), "the run ends")
             shutil.rmtree(run.path, ignore_errors=True)
+            run.node_failures.unlink(missing_ok=True)  # Later runs would avoid any nodes with the same names.
 
 
 class Training:

@@ -1,15 +1,18 @@
-"""The soak's schedule of failures."""
+"""The soak's schedule of failures, its checks and its cleanup."""
 
 from __future__ import annotations
 
 import argparse
+from unittest.mock import MagicMock
 
 import pytest
 
 from benchmarks import soak
+from benchmarks.support import arena
 from benchmarks.support.disturbances import DISTURBANCES
 from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight, Incident
+from launcher.run.directory import Outputs
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -29,3 +32,19 @@ def test_soak_requires_very_slow_group_to_move_instead_of_restarting_as_hung(cau
 def test_soak_compares_last_step_only_once_all_ranks_have_recorded_it(last_hashes, different) -> None:
     actual = soak.without_partial_steps({1: {"a", "b"}, 2: last_hashes})
     assert soak.compare(actual, {1: {"a", "b"}, 2: {"c", "d"}})["steps_that_differ"] == different
+
+
+def test_soak_removes_its_own_node_failures_and_keeps_those_of_other_runs(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(arena, "REPOSITORY", tmp_path)
+    for name in ("Sandbox", "Watcher", "wait_for"):
+        monkeypatch.setattr(arena, name, MagicMock())
+    monkeypatch.setattr(arena.Arena, "sh", lambda *_, env: "7")
+    outputs = Outputs(tmp_path / "outputs")
+    outputs.nodes.mkdir(parents=True)
+    earlier_record = outputs.run_for_array(6).node_failures
+    earlier_record.touch()
+
+    with arena.Arena().run(1, {}) as training:
+        training.dir.node_failures.touch()
+
+    assert list(outputs.nodes.iterdir()) == [earlier_record]
