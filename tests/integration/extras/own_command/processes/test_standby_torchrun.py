@@ -19,7 +19,8 @@ pytestmark = pytest.mark.torch
 
 
 def test_standby_torchrun_takes_new_environment_and_resume_flags_but_exits_if_command_changed(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text("import os, sys; print(sys.argv[1:], os.environ['TRY'])")
+    # Both ranks share the log, and `print` would write each of its arguments separately.
+    (tmp_path / "train.py").write_text(r"""import os, sys; sys.stdout.write(f"{sys.argv[1:]} {os.environ['TRY']}\n")""")
     argv = [f"{os.path.dirname(sys.executable)}/torchrun", "--nproc-per-node=2", f"{tmp_path}/train.py", "--lr=1"]
     spec = SimpleNamespace(flags=argv, folder=str(tmp_path), node=0, resume_flags=[])
 
