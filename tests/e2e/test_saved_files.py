@@ -50,6 +50,7 @@ def test_command_restarts_after_crash_that_shell_pipeline_hides(workspace: Works
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.release
 def test_launcher_does_not_alter_checkpoint_that_user_script_saves_on_cancel(
     workspace: Workspace, tmp_path: Path
 ) -> None:

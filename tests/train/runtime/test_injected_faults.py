@@ -131,6 +131,7 @@ def test_rank_that_skips_collective_after_fault_injection_is_reported_as_culprit
         assert wait_until(is_named, TIMEOUT_SECONDS)
 
 
+@pytest.mark.release
 def test_injected_oom_happens_in_a_micro_batch_and_is_reported_as_out_of_memory(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.OUT_OF_MEMORY)

@@ -95,6 +95,7 @@ def test_checkpoint_of_abandoned_history_gets_a_warning_on_resume_and_is_rejecte
         submit(replay=run.name, resume=abandoned)
 
 
+@pytest.mark.release
 def test_chain_of_resumes_with_different_batch_schedules_reads_each_sample_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -89,6 +89,7 @@ def test_debug_corpus_has_tokenizer_and_tokenized_python_source_for_training_and
         assert "import " in "".join(tokenizer.decode(ids) for ids in docs)
 
 
+@pytest.mark.release
 def test_killed_c4_import_exposes_no_partial_dataset_and_rerun_skips_finished_shards(
     tmp_path: Path, debug_corpus: Path, hub: FakeHub
 ) -> None:

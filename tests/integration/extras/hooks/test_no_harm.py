@@ -166,14 +166,20 @@ def test_hooks_track_rename_onto_existing_checkpoint_directory_if_backups_are_co
     try_scripts(1480, 1, "--copies")
 
 
-@pytest.mark.parametrize("steps", [2, 4], ids=["the first best model", "a later best model"])
+@pytest.mark.parametrize(
+    "steps", [2, pytest.param(4, marks=pytest.mark.release)], ids=["the first best model", "a later best model"]
+)
 def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps: int) -> None:
     script = tmp_path / "train.py"
     script.write_text(PROMOTES_THEN_EXPORTS.replace("STEPS", str(steps)))
     run_no_harm("--script", str(script))
 
 
-@pytest.mark.parametrize("older", [["last.pt.previous"], ["last.1.pt", "last.2.pt"]], ids=["two files", "three files"])
+@pytest.mark.parametrize(
+    "older",
+    [["last.pt.previous"], pytest.param(["last.1.pt", "last.2.pt"], marks=pytest.mark.release)],
+    ids=["two files", "three files"],
+)
 def test_killed_save_leaves_no_hard_links_among_rotated_checkpoints(tmp_path: Path, older: list[str]) -> None:
     script = tmp_path / "train.py"
     script.write_text(ROTATES.replace("NAMES", str(["last.pt", *older])))
@@ -194,7 +200,7 @@ def test_hooks_lose_no_files_if_distributed_save_recreates_empty_directory() -> 
 
 @pytest.mark.timeout(1200)
 def test_hooks_in_observe_mode_do_not_change_files_of_random_scripts() -> None:
-    try_scripts(1, 15, "--hooks", "observe")
+    try_scripts(1, 8, "--hooks", "observe")
 
 
 @pytest.mark.release

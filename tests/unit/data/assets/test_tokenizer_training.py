@@ -44,6 +44,7 @@ def test_trained_tokenizer_adds_same_bos_token_to_prompts_as_to_documents(tmp_pa
     )
 
 
+@pytest.mark.release
 def test_tokenizer_training_limits_sample_only_for_many_unique_words_and_draws_equally_from_each_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

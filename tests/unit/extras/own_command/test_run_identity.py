@@ -61,6 +61,7 @@ def test_requeued_job_runs_its_new_command_in_the_same_run(tmp_path: Path) -> No
     assert [run.name for run in Outputs(tmp_path).runs()] == ["tft-5"]
 
 
+@pytest.mark.release
 def test_launcher_run_directory_is_found_from_both_submit_directory_and_working_directory(tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
