@@ -74,14 +74,15 @@ def format_tcp_steps(records: Sequence[Record]) -> str:
 
 
 def describe_commits(records: Sequence[Record]) -> str:
-    """Return a sentence that lists the commits, if ``--resume`` has combined runs from several."""
-    events_by_commit = defaultdict[str, set[str]](set)
-    for record in records:
-        events_by_commit[record["commit"]].update(record["lost_seconds"])
-    if len(events_by_commit) < 2:
+    """Return a sentence that lists each system's commits, if ``--resume`` has combined runs from several."""
+    if len({record["commit"] for record in records}) < 2:
         return ""
-    commits = ", ".join(f"`{commit}` ({'; '.join(sorted(names))})" for commit, names in events_by_commit.items())
-    return f"The runs come from several commits: {commits}."
+    systems_by_commits = defaultdict[str, list[str]](list)
+    for system in dict.fromkeys(record["system"] for record in records):
+        commits = dict.fromkeys(f"`{record['commit']}`" for record in records if record["system"] == system)
+        systems_by_commits[", ".join(commits)].append(system)
+    sources = " and ".join(f"{commits} ({'; '.join(systems)})" for commits, systems in systems_by_commits.items())
+    return f"The runs come from several commits: {sources}."
 
 
 def describe_events(records: Sequence[Record]) -> str:
