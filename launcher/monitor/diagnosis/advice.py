@@ -1,6 +1,6 @@
 """The advice that depends on the kind of run, because not every command of the kit applies to every run.
 
-The rules in `findings.py` detect a problem, and take the remedy from the `Advice` that they receive.
+The rules in `rules/` detect a problem, and take the remedy from the `Advice` that they receive.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from launcher.monitor.diagnosis.findings import Finding, check_slowdowns
+from launcher.monitor.diagnosis.findings import Finding
+from launcher.monitor.diagnosis.rules.performance import check_slowdowns
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.slowdowns import SlowSaveDetector
 from launcher.monitor.state.snapshot import Snapshot

@@ -1,0 +1,39 @@
+"""Rules for faulty GPUs and nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from launcher.common.hardware.xids import CATALOG_URL, XidAdvice, xid_advice
+from launcher.monitor.diagnosis.exclusions import BAD_NODE_LOSS_THRESHOLD, losses_by_node
+from launcher.monitor.diagnosis.finding import Finding, critical, warning
+from launcher.monitor.state.snapshot import Snapshot
+
+
+def check_gpu_errors(snapshot: Snapshot) -> Iterator[Finding]:
+    """Yield a finding for each harmful Xid of the last ten minutes, unless its group recovered or the run finished."""
+    if snapshot.state.reached_last_step:
+        return
+
+    for replica, group in snapshot.state.groups.items():
+        loss = snapshot.state.last_incident.get(replica)
+        recovered_at = (loss and loss.recovered_at) or 0.0
+        for (host, index, xid), t in group.xids.items():
+            is_over = t < recovered_at or snapshot.now - t >= 600
+            advice = xid_advice(xid)
+            if is_over or advice is XidAdvice.IGNORE:
+                continue
+            severity = critical if advice in (XidAdvice.LEAVE, XidAdvice.RESET) else warning
+            what = f"{host} GPU {index} Xid {xid}"
+            text = f"GPU {index} of {host} reported Xid {xid}: {advice.value} ({CATALOG_URL})"
+            yield severity(kind="gpu_xid", replica=replica, what=what, message=text)
+
+
+def check_bad_nodes(snapshot: Snapshot) -> Iterator[Finding]:
+    """Yield advice to drain each Slurm node on which groups were lost at least three times in the last half hour."""
+    for host, count in losses_by_node(snapshot.state, snapshot.now).items():
+        is_in_service = host in snapshot.slurm.nodes and not snapshot.slurm.nodes[host].is_drained
+        if count >= BAD_NODE_LOSS_THRESHOLD and is_in_service:
+            drain = f"`scontrol update NodeName={host} State=DRAIN Reason=repeated-failures`"
+            text = f"replica groups were lost {count} times on {host}: drain it with {drain}"
+            yield warning(kind="bad_node", what=host, message=text)
