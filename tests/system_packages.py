@@ -1,10 +1,14 @@
 """Install the Debian or Ubuntu packages that the Slurm tests need: `python -m tests.system_packages`."""
 
 import fcntl
-import os
 
 from launcher.tools import sandbox
 from tests.support.network import host_network
+from tests.support.privileges import (
+    OTHER_USERS,
+    SLURM,
+    is_available,
+)
 
 #: The production-like cluster adds accounting to the sandbox's Slurm.
 #: bindfs simulates a file system that shows files late.
@@ -19,7 +23,7 @@ def install_system_packages() -> None:
 
 
 if __name__ == "__main__":
-    if os.geteuid() == 0:
+    if is_available(OTHER_USERS) and is_available(SLURM):
         install_system_packages()
     else:
-        print("Not installing Slurm: the tests that start it need root, and will be skipped.")
+        print("Not installing Slurm, which needs root and apt-get. The tests that start it will be skipped.")

@@ -12,6 +12,11 @@ from pathlib import Path
 import pytest
 
 from launcher.tools.sandbox import Sandbox
+from tests.support.privileges import (
+    OTHER_USERS,
+    SLURM,
+    require,
+)
 from tests.support.workspace import Workspace, workspace
 
 __all__ = ["workspace"]
@@ -50,8 +55,7 @@ def log_tails(folder: Path, since: float) -> str:
 @pytest.fixture(scope="session")
 def sandbox() -> Iterator[Sandbox]:
     """A Slurm sandbox with five nodes. Tests must leave no job in its queue and no node down."""
-    if os.geteuid() != 0:
-        pytest.skip("a Slurm sandbox needs root")
+    require(OTHER_USERS, SLURM)
     sandbox = Sandbox(Path(f"/run/tft-test-{os.getpid()}"))
     sandbox.up(5)
     yield sandbox

@@ -14,6 +14,9 @@ from launcher.node.exit_diagnosis import IMAGE_ERROR_PATTERN
 from launcher.tools.sandbox import Sandbox
 from tests.support import container_image as image
 from tests.support.paths import REPOSITORY
+from tests.support.privileges import (
+    skip_for_lack_of,
+)
 from tests.support.slurm_training import start_run
 from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
 from tests.support.workspace import Terminal, Workspace
@@ -47,9 +50,9 @@ def shell(workspace: Workspace, image_dir: Path) -> Workspace:
             check=False,
         )
     except FileNotFoundError:
-        pytest.skip("Apptainer is not installed")
+        skip_for_lack_of("Apptainer")
     if probe.returncode:
-        pytest.skip(f"this host cannot run an image: {probe.stderr.strip().splitlines()[-1]}")
+        skip_for_lack_of(f"a host that can run an image: {probe.stderr.strip().splitlines()[-1]}")
     return shell
 
 

@@ -11,6 +11,9 @@ import pytest
 
 from launcher.monitor.watcher import Watcher
 from launcher.tools.sandbox import Sandbox
+from tests.support.privileges import (
+    NAMESPACES,
+)
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
@@ -32,6 +35,7 @@ def final_state(sandbox: Sandbox, job: int, task: int | None = None) -> str:
 
 
 @pytest.mark.release
+@pytest.mark.needs(NAMESPACES)
 def test_sandbox_starts_without_cgroup_file_system(cluster: Workspace) -> None:
     folder = f"/run/tft-test-bare-{os.getpid()}"
     up = f"mount --bind /sys /sys && exec {sys.executable} -m launcher sandbox up --dir {folder}"

@@ -12,6 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.privileges import (
+    OTHER_USERS,
+    SLURM,
+)
 from tests.support.processes import processes_mentioning
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
@@ -19,7 +23,7 @@ from tests.support.workspace import Workspace
 pytestmark = [
     pytest.mark.release,
     pytest.mark.slurm,
-    pytest.mark.skipif(os.geteuid() != 0, reason="a Slurm sandbox needs root"),
+    pytest.mark.needs(OTHER_USERS, SLURM),
 ]
 
 

@@ -19,6 +19,11 @@ import pytest
 from launcher.tools.sandbox import Sandbox
 from tests.support import fake_hub
 from tests.support.paths import REPOSITORY
+from tests.support.privileges import (
+    OTHER_USERS,
+    SLURM,
+    require,
+)
 from tests.support.slurm_training import PORT, LiveRun
 from tests.support.waiting import eventually
 from tests.support.wandb_server import API_KEY, ENTITY, WandbServer, isolated_environment
@@ -63,8 +68,7 @@ def clone(tmp_path: Path, wandb_isolation: dict[str, str]) -> Workspace:
 @pytest.fixture
 def stopped_sandbox() -> Iterator[Sandbox]:
     """A sandbox for the test to start. Its directory is not the default, which a user's sandbox may occupy."""
-    if os.geteuid() != 0:
-        pytest.skip("a Slurm sandbox needs root")
+    require(OTHER_USERS, SLURM)
     sandbox = Sandbox(Path(f"/run/tft-readme-{os.getpid()}"))
     yield sandbox
     sandbox.down()

@@ -11,6 +11,10 @@ import pytest
 
 from launcher.config.user_modules import allow_user_modules
 from tests.support.paths import REPOSITORY
+from tests.support.privileges import (
+    OTHER_USERS,
+    require,
+)
 from tests.support.workspace import Workspace
 
 LAUNCHER = str(Path(sys.executable).with_name("launcher"))
@@ -83,8 +87,7 @@ def test_cli_in_users_own_clone_imports_its_launcher_package_but_no_other_module
 
 
 def test_cli_does_not_import_launcher_from_another_users_clone(clone: Workspace) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("changing a directory's owner needs root")
+    require(OTHER_USERS)
     os.chown(clone.root / "launcher", NOBODY, NOBODY)
 
     assert "another user's clone" in clone.sh(LAUNCHER, "--version")

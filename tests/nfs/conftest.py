@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from launcher.tools import sandbox
 from tests.nfs.cluster import NfsCluster
+from tests.support.privileges import (
+    NAMESPACES,
+    OTHER_USERS,
+    SLURM,
+    require,
+)
 
 PACKAGES = ("user-mode-linux", "nfs-kernel-server", "kmod", "socat", "iproute2")
 PROGRAMS = ("linux.uml", "exportfs", "mount.nfs", "modprobe", "socat")
@@ -17,8 +22,7 @@ PROGRAMS = ("linux.uml", "exportfs", "mount.nfs", "modprobe", "socat")
 @pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[NfsCluster]:
     """Start a cluster with as many workers as the test module's ``WORKERS``."""
-    if os.geteuid() != 0:
-        pytest.skip("the NFS cluster needs root")
+    require(OTHER_USERS, SLURM, NAMESPACES)
     sandbox.install(PACKAGES, PROGRAMS)
     cluster = NfsCluster(tmp_path_factory.mktemp("nfs") / "cluster")
     try:

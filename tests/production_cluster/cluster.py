@@ -28,7 +28,7 @@ import psutil
 import pytest
 
 from launcher.run.directory import Outputs
-from tests.production_cluster.machines import CONTROLLER, HERE, Machines, own_cgroups
+from tests.production_cluster.machines import CONTROLLER, HERE, Machines
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -69,7 +69,7 @@ CGROUPS_OMITTED = (
     "This host has no writable cgroup v1 hierarchy, so the cluster ran without proctrack/cgroup, task/cgroup, "
     "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
 )
-needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")
+needs_cgroups = pytest.mark.usefixtures("cgroups_v1")
 
 
 def slurm_version() -> tuple[int, ...]:

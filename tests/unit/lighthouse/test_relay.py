@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import subprocess
 import sys
@@ -24,6 +23,11 @@ from launcher.lighthouse import relay
 from launcher.lighthouse.client import query_name, status_problem
 from launcher.lighthouse.relay import AccessControl, Relay, listen_address
 from launcher.lighthouse.server import require_tcp_signature
+from tests.support.privileges import (
+    OTHER_USERS,
+    require,
+    skip_for_lack_of,
+)
 
 
 class EchoServer:
@@ -260,8 +264,7 @@ with socket.socket() as client:
 
 
 def as_nobody(port: int, seconds: float) -> str:
-    if os.getuid() != 0:
-        pytest.skip("needs root to act as a second user")
+    require(OTHER_USERS)
     command = [sys.executable, "-c", AS_NOBODY, str(port), str(seconds)]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
 
@@ -281,7 +284,7 @@ def test_relay_accepts_client_whose_socket_owner_cannot_be_determined(
 
 def test_server_with_tcp_md5_key_accepts_only_signed_connections(servers: list[EchoServer]) -> None:
     if not (key := network.new_tcp_md5_key()):
-        pytest.skip("this kernel cannot do that")
+        skip_for_lack_of("a kernel with TCP MD5 signatures")
     host, port = servers[0].address
     require_tcp_signature(port, key)
     assert as_nobody(port, 0.5) == "TimeoutError"

@@ -18,6 +18,9 @@ from launcher.tools import doctor, probe, probe_job
 from launcher.tools.check_result import FAILED, OK, UNKNOWN, WAIT, WARNING
 from tests.support.doctor_cluster import ENDED, MEASURED, NODE, PENDING, TRAINING, FakeCluster, probe_output, run_checks
 from tests.support.paths import REPOSITORY
+from tests.support.privileges import (
+    skip_for_lack_of,
+)
 
 
 @pytest.fixture
@@ -227,7 +230,7 @@ def test_doctor_fails_on_pending_job_only_if_it_can_never_start(settings: Settin
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_doctor_opens_placeholder_listener_if_there_is_no_lighthouse(tmp_path: Path, host: str) -> None:
     if host == "::1" and not has_ipv6():
-        pytest.skip("this machine has no IPv6")
+        skip_for_lack_of("IPv6")
     settings = resolve_settings({"lighthouse_host": host, "outputs": str(tmp_path)}, {})
     with probe_job.lighthouse_or_placeholder(settings) as url:
         assert parse_url(url)[0] == host

@@ -9,6 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import REPOSITORY
+from tests.support.privileges import (
+    USER_NAMESPACES,
+    require,
+)
 
 #: Deletes the old checkpoints, saves in some way, and then updates the pointer file `latest`.
 DELETES_FIRST = """
@@ -93,6 +97,7 @@ def try_scripts(first: int, count: int, *flags: str) -> None:
 def run_no_harm(*flags: str) -> None:
     argv = [sys.executable, "tests/integration/extras/hooks/no_harm.py", *flags]
     if "--site" in flags:  # The script mounts small file systems, which no other process should see.
+        require(USER_NAMESPACES)
         argv = ["unshare", "--map-root-user", "--mount", *argv]
     result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
