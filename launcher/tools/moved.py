@@ -21,7 +21,8 @@ SHEBANG_TEMPLATE = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
 
 def old_path(environment: Path) -> Path:
     """Source the virtual environment's activate script in bash, and return the VIRTUAL_ENV path stored in it."""
-    command = ["bash", "-c", 'source "$0" && echo "$VIRTUAL_ENV"', str(environment / "bin/activate")]
+    # The script that uv writes exits if its own path is $0.
+    command = ["bash", "-c", 'source "$1" && echo "$VIRTUAL_ENV"', "bash", str(environment / "bin/activate")]
     return Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
 
 

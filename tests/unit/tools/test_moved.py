@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 import venv
 from pathlib import Path
 
 import pytest
 
+from launcher.tools.moved import old_path
 from tests.support.paths import REPOSITORY
 
 
@@ -41,3 +43,8 @@ def test_virtual_environment_is_repaired_after_its_clone_is_moved(tmp_path: Path
         check=True,
     )
     assert result.stdout == f"{new}/module_of_the_clone.py\n"
+
+
+def test_old_path_is_read_from_an_environment_that_uv_created(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "uv", "venv", "--python", sys.executable, tmp_path / "old"], check=True)
+    assert old_path((tmp_path / "old").rename(tmp_path / "new")) == tmp_path / "old"
