@@ -14,6 +14,7 @@ import pytest
 from launcher.common.system import wait_until
 from launcher.train.exchange import peer_watch
 from launcher.train.exchange.peer_watch import MAX_SILENT_PINGS, PING_FAN_OUT, PeerWatch
+from tests.support.packet_loss import accept_packets, drop_packets
 
 
 @contextlib.contextmanager
@@ -93,3 +94,17 @@ def test_disconnect_of_one_peer_watch_reports_loss_and_sets_has_late_member_in_e
         for watch, loss in watches:
             assert loss.wait(60)
             assert watch.has_late_member
+
+
+def test_peer_watch_survives_three_lost_probes_in_a_row_but_reports_a_silent_node() -> None:
+    with members(2) as ((watch, false_loss), (lossy, _)), members(2) as ((_, loss), (silent, _)):
+        drop_packets(lossy._peers[0])
+        drop_packets(silent._peers[0])
+
+        def unanswered_probes() -> int:
+            return watch._peers[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[3]
+
+        assert wait_until(lambda: unanswered_probes() >= 3, 10)
+        accept_packets(lossy._peers[0])
+        assert loss.wait(10)
+        assert not false_loss.wait(0.5)
