@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 import random
 import weakref
 from dataclasses import replace
@@ -14,6 +16,7 @@ from launcher.common.protocol.exit_causes import RankExit
 from launcher.common.protocol.transport import Transport
 from launcher.train.membership import heal, heal_wait
 from launcher.train.quorum.collectives import StepFailedError
+from launcher.train.quorum.stand_ins import choose_heal_sources
 from tests.support.healing_groups import heal_all, make_groups, on_message
 
 __all__ = ["make_groups"]
@@ -49,6 +52,51 @@ def test_failed_heal_spoils_no_state_that_is_worth_keeping_and_can_be_repeated(m
 
     assert not any(heal_all(groups))
     assert all(group.has_state_of(3) and not group.healer.has_partial_state for group in groups)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_all_ranks_plan_the_fewest_waves_in_which_only_holders_send_and_each_to_one_receiver(seed):
+    rng = random.Random(seed)
+    size = rng.randint(2, 64)
+    first_holders = rng.sample(range(size), rng.choice([1, rng.randrange(1, size)]))
+    handles = [json.dumps({"step": int(member in first_holders), "weights": 0}) for member in range(size)]
+    for rank in range(8):
+        waves = heal.plan_waves(choose_heal_sources(SimpleNamespace(reconfigure_handles=handles, max_step=1), rank))
+        assert len(waves) == math.ceil(math.log2(size / len(first_holders)))
+        holders = list(first_holders)
+        for wave in waves:
+            assert len(set(wave.values()).intersection(holders)) == len(wave)
+            holders.extend(wave)
+        assert sorted(holders) == list(range(size))
+
+
+def test_one_source_sends_two_copies_to_heal_three_groups(make_groups):
+    groups = make_groups(3, 1, 0, 1)
+    sizes = []
+    on_message(groups[0], lambda _, sent: sizes.append(len(sent)))
+    assert not any(heal_all(groups))
+    assert all(group.has_state_of(3) for group in groups)
+    assert sum(sizes) == 2 * sum(tensor.nbytes for tensor in groups[0].state)
+
+
+@pytest.mark.parametrize("victim", [0, 1], ids=["first source", "receiver of the first wave"])
+def test_source_that_dies_between_waves_spoils_no_state_and_the_others_heal_without_it(make_groups, victim):
+    groups = make_groups(3, 1, 2, 0, min_replicas=3)
+    lost = groups[victim]
+
+    def die_before_second_wave(fraction):
+        if fraction == 0.5:
+            lost.manager.shutdown(wait=False)
+            raise ConnectionError
+
+    lost.waiter.on_round = die_before_second_wave
+    assert {type(error) for error in heal_all(groups)} == {StepFailedError}
+    groups.remove(lost)
+    assert all(group.has_state_of(group.step) for group in groups if group.step)
+
+    assert not any(heal_all(groups))
+    latest_step = max(group.step for group in groups)
+    assert all(group.has_state_of(latest_step) and not group.healer.has_partial_state for group in groups)
 
 
 def test_only_the_joiner_exits_after_repeated_corrupted_heals(make_groups):
