@@ -20,6 +20,12 @@ FINAL_STATES = frozenset((
 
 #: Slurm's reasons when a node rejected a task, for example because the previous copy had not fully exited.
 LAUNCH_FAILED_REASONS = ("launch failed requeued held", "user env retrieval failed requeued held")
+#: Slurm's reasons for a pending task that the scheduler has not evaluated yet.
+UNEVALUATED_REASONS = ("", "None")
+#: Slurm's reason for a task that is waiting out its requeue delay.
+BEGIN_TIME_REASON = "BeginTime"
+#: Slurm's reasons for a task whose script failed. While it is ``COMPLETING``, they tell it from a cancelled task.
+FAILURE_REASONS = ("NonZeroExitCode", "JobLaunchFailure", "RaisedSignal", "OutOfMemory")
 #: Tolerated difference between the clocks of slurmctld and other machines, in seconds.
 CLOCK_SKEW_SECONDS = 10.0
 
