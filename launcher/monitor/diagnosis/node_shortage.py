@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from launcher.monitor.diagnosis.pending_tasks import is_waiting_for_nodes
+from launcher.monitor.diagnosis.pending_tasks import is_awaiting_scheduler, is_waiting_for_nodes
 from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.slurm.slurm_records import Job, Node
@@ -69,8 +69,7 @@ def _groups_without_free_node(pending: list[_Task], nodes: list[Node], *, has_ot
     is_full = not has_other_nodes and not has_partly_free_node
     waiting = []
     for job, group in pending:
-        # During the requeue delay, Slurm's reason does not show whether a node is free.
-        will_find_no_node = is_full and job.reason == "BeginTime"
+        will_find_no_node = is_full and is_awaiting_scheduler(job.reason)
         if is_waiting_for_nodes(job.reason) or will_find_no_node:
             waiting.append(group)
     return waiting

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from rich.text import Text
 
 from launcher.common.output import format_ranges
-from launcher.monitor.diagnosis.pending_tasks import expected_start, is_waiting_for_nodes
+from launcher.monitor.diagnosis.pending_tasks import expected_start, is_aggregate_limit, is_waiting_for_nodes
 from launcher.monitor.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
 from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm.slurm_records import Job
+from launcher.slurm.slurm_records import BEGIN_TIME_REASON, UNEVALUATED_REASONS, Job
 
 #: With more groups than this, those in the same situation share a row.
 MAX_SEPARATE_ROWS = 8
@@ -30,6 +30,7 @@ STATE_STYLES = {
 }
 _NODE_COLUMN = 3
 _QUEUED = (GroupState.PENDING, GroupState.REQUEUED)
+_ENDED = (GroupState.DONE, GroupState.UNUSED)
 
 
 class _Row(NamedTuple):
@@ -79,7 +80,7 @@ def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text
 
 def _collect_rows(snapshot: Snapshot) -> list[_Row]:
     """Return a row per group or, in a large run, per situation. The groups that are in trouble come first."""
-    jobs = {job.task: job for job in snapshot.slurm.jobs}
+    jobs = snapshot.reported_tasks()
     states = snapshot.reported_states()
     is_large = len(states) > MAX_SEPARATE_ROWS
     merged = defaultdict[tuple[GroupState, str, int | None], list[GroupStatus]](list)
@@ -88,28 +89,43 @@ def _collect_rows(snapshot: Snapshot) -> list[_Row]:
         merged[states[replica], detail, None if is_large else replica].append(group)
 
     rows = [_Row(groups, state, detail) for (state, detail, _), groups in merged.items()]
-    return sorted(rows, key=lambda row: row.state in (GroupState.TRAINING, GroupState.DONE))
+    return sorted(rows, key=lambda row: row.state in (GroupState.TRAINING, *_ENDED))
 
 
 def _describe(snapshot: Snapshot, group: GroupStatus, state: GroupState, job: Job | None) -> str:
     """Describe what a group is waiting for, with Slurm's expected start, or return "" if there is nothing to add."""
     if job is not None and job.state == "PENDING":
-        expected = "needs a free node" if is_waiting_for_nodes(job.reason) else "no start time estimated yet"
-        if start := expected_start(job, snapshot.now):
-            when = format_time(start, date=start - snapshot.now > 12 * 3600)
-            expected = f"cannot start before {when}" if job.reason == "BeginTime" else f"expected to start at {when}"
-        return expected if job.reason == "None" else f"{expected}; Slurm: {job.reason}"
+        expected = _describe_start(job, snapshot.now)
+        return expected if job.reason in UNEVALUATED_REASONS else f"{expected}; Slurm: {job.reason}"
+    if state is GroupState.UNUSED:
+        return "trained no step"
     if job is not None and job.state != "RUNNING" and state is not GroupState.DONE:
         return f"its task is {job.state}"
     if group.state is GroupState.STALLED:
         return "blocks the other groups"
+    if job is not None and state is GroupState.LOST and not job.duplicates:
+        has_silent_node = not all(node.is_responding for node in snapshot.nodes_of(group))
+        if has_silent_node or group.has_failed_probe:
+            return "its node is unreachable; without a replacement task, it waits for Slurm's SlurmdTimeout"
     return ""
+
+
+def _describe_start(job: Job, now: float) -> str:
+    """Describe when a pending task will start, or else what it needs."""
+    if start := expected_start(job, now):
+        when = format_time(start, date=start - now > 12 * 3600)
+        return f"cannot start before {when}" if job.reason == BEGIN_TIME_REASON else f"expected to start at {when}"
+    if is_waiting_for_nodes(job.reason):
+        return "needs a free node"
+    if is_aggregate_limit(job.reason):
+        return "your quota is full"
+    return "no start time estimated yet"
 
 
 def _format_cells(snapshot: Snapshot, row: _Row) -> list[str]:
     """Return a row's group numbers, state, time in that state, nodes, attempt and step."""
     since = max(_shown_since(group, row.state) for group in row.groups)
-    has_duration = since and row.state is not GroupState.DONE and not snapshot.has_ended
+    has_duration = since and row.state not in _ENDED and not snapshot.has_ended
     duration = format_duration(snapshot.observed_at - since) if has_duration else ""
     if len(row.groups) == 1:
         nodes = "-" if row.state in _QUEUED else sanitize_text(row.groups[0].nodes_label)

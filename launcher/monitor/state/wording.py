@@ -14,7 +14,7 @@ class Wording:
     title: str = "{run}  "
     """The text before the verdict."""
     group_name: str = "replica {replica}"
-    waiting_for_groups: str = "waiting for the other replica groups (`start_wait`)"
+    waiting_for_groups: str = "waiting for the other replica groups; starts without them after `start_wait`"
     no_checkpoint: str = "checkpoint: none"
     recovered: str = "commits again"
     finished: str = "has trained to the last step"
