@@ -23,6 +23,7 @@ import launcher
 from launcher.cli import core_commands, debugging_commands, management_commands, setup_commands
 from launcher.cli.arguments import echo
 from launcher.cli.options import GroupedCommands
+from launcher.cli.profile_defaults import profile_defaults
 from launcher.common.errors import KitError, UsageError
 from launcher.common.files import owner_hint
 
@@ -66,11 +67,13 @@ def _print_version(requested: bool) -> None:
 
 @app.callback()
 def options(
+    context: typer.Context,
     version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Declare ``--version``, the only global option. Its callback does the work."""
+    """Declare ``--version``, the only global option, and apply the profile before a command reads its options."""
+    os.environ.update(profile_defaults(context.invoked_subcommand, os.environ))
 
 
 def normalize_argv(args: Sequence[str]) -> list[str]:
