@@ -30,7 +30,7 @@ UNSUPPORTED_FIELDS: Mapping[str, str] = {
     "parallelism.pipeline_parallel_schedule_csv": (
         "select one of torch's schedules with parallelism.pipeline_parallel_schedule"
     ),
-    "training.enable_cpu_offload": "use more nodes per replica group (--nodes-per-replica)",
+    "training.enable_cpu_offload": "use more nodes per replica group (--nodes-per-replica, or sbatch -N)",
     "optimizer.early_step_in_backward": "remove it, because gradients must first be summed across the replica groups",
     "checkpoint.folder": "remove it, because checkpoints are stored in the run directory",
     "checkpoint.load_step": "set checkpoint.initial_load_path to the …/step-N directory",

@@ -18,6 +18,7 @@ from launcher.common.system import CommandRunner, run, start_detached, wait_unti
 from launcher.lighthouse.client import connection_problem, status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
 from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import is_preempted
 
 #: Timeout for a new lighthouse to start serving, which can be slow on a busy machine.
 START_TIMEOUT_SECONDS = 300.0
@@ -200,12 +201,14 @@ def terminate_supervisor(address: Address) -> None:
 
 
 def is_own_job_cancelled(env: Mapping[str, str], slurm: Slurm) -> bool:
-    """Return True if Slurm is terminating the job of this process without requeuing it, or False if that is unknown."""
+    """Return True if a user has cancelled the job of this process, or False if that is unknown."""
     if "SLURM_JOB_ID" not in env:
         return False
     with absorb("check whether the lighthouse's job was cancelled", KitError):
         fields = slurm.job_fields(env["SLURM_JOB_ID"])
         is_terminating = fields.get("JobState") in ("COMPLETING", "CANCELLED")
         is_requeued = int(fields.get("Restarts", "0")) > int(env.get("SLURM_RESTART_COUNT") or "0")
-        return is_terminating and not is_requeued and fields.get("Reason") != "TimeLimit"
+        is_at_time_limit = fields.get("Reason") == "TimeLimit"
+        if is_terminating and not is_requeued and not is_at_time_limit:
+            return not is_preempted(fields)  # With PreemptMode=CANCEL, the other fields are the same as after scancel.
     return False

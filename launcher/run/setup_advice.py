@@ -24,12 +24,12 @@ def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
     if manifest.group_size > 1 and is_on_gpus and manifest.transport != "gloo":
         return (
             "if the error is unclear, try TCP between the replica groups: add ` -- "
-            "--fault_tolerance.process_group=gloo` to the `submit` command"
+            "--fault_tolerance.process_group=gloo` to the `submit` or `sbatch` command"
         )
     if manifest.group_size > 1:
         nodes = manifest.group_size * manifest.nodes_per_group
         return (
             "if the error is unclear, try one replica group, which needs no gradient exchange: `--replicas 1 "
-            f"--nodes-per-replica {nodes}`"
+            f"--nodes-per-replica {nodes}` (for sbatch, `--array=0 --nodes={nodes}`)"
         )
     return "if the error is unclear, run `launcher gpu-check` to find the failing component" if is_on_gpus else ""

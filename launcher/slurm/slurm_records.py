@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from launcher.common.errors import QueryError
@@ -298,3 +298,10 @@ def parse_fields(record: str) -> dict[str, str]:
 def is_compatible_node(node: Node, own: Node) -> bool:
     """Return True if ``node`` has the same GPU types as ``own``, at least as many GPUs, and a partition in common."""
     return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and bool({*node.partitions} & {*own.partitions})
+
+
+def is_preempted(job: Mapping[str, str]) -> bool:
+    """Return True if the fields of ``scontrol show job`` show a preemption since the job's latest start."""
+    preempted_at = time_in(job.get("PreemptTime", ""))
+    started_at = time_in(job.get("StartTime", ""))
+    return preempted_at is not None and started_at is not None and preempted_at >= started_at

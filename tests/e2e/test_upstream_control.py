@@ -32,7 +32,7 @@ if "LOCAL_RANK" in os.environ:
 @pytest.fixture
 def shell(cluster: Workspace, tmp_path: Path) -> Workspace:
     (tmp_path / "sitecustomize.py").write_text(SITE)
-    flags = "--training.steps=3 --job.description='my control' --fault_tolerance.process_group_timeout_ms=60000"
+    flags = "--training.steps=3 --job.description='my control'"
     variables = {"PYTHONPATH": f"{tmp_path}:{REPOSITORY}", "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
     return cluster.with_env(variables | {"TFT_TRAINER": "upstream", "TFT_EXTRA_ARGS": flags})
 
@@ -65,10 +65,15 @@ def test_classic_script_trains_one_model_on_two_nodes(shell: Workspace, sandbox:
     assert len(final_gradient_norms(output)) == 2
 
 
-def test_array_script_trains_two_groups_that_share_their_gradients(shell: Workspace, sandbox: Sandbox) -> None:
+@pytest.mark.parametrize("model", ["llama3", "qwen3"])
+def test_array_script_trains_two_groups_that_share_their_gradients(
+    shell: Workspace, sandbox: Sandbox, model: str
+) -> None:
     with lighthouse(min_replicas=2) as address:
         shell = shell.with_env({"TORCHFT_LIGHTHOUSE": address, "TFT_RANKS_PER_NODE": "2"})
         # With this time limit, Slurm sends the warning signal while the tasks run.
-        outputs = train(shell, sandbox, "--array=0-1", "--time=10", "llama3.1-8b-pretraining-torchft.sh")
+        script = ["llama3.1-8b-pretraining-torchft.sh", "--model.name", model]
+        outputs = train(shell, sandbox, "--array=0-1", "--time=10", *script)
+    assert all(f"Building {model}" in output for output in outputs)
     first, second = map(final_gradient_norms, outputs)
     assert first == second != []

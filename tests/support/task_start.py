@@ -11,7 +11,7 @@ from launcher.node.launch_spec import LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.join import join_run
 from launcher.slurm.commands import Slurm
-from launcher.task import check_setup
+from launcher.task import create_run
 from tests.support.data_files import write_tokens
 from tests.support.fake_commands import FakeRun
 
@@ -48,7 +48,7 @@ def env(hostile_dir: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch)
 def join_task(fake_run: FakeRun) -> Callable[..., TaskContext]:
     fake_run.on("squeue")
     fake_run.on("scontrol", "show", "job", out="JobId=51 TimeLimit=UNLIMITED")
-    return lambda env, *script: join_run(env, Slurm(fake_run), check_setup, script)
+    return lambda env, *script: join_run(env, Slurm(fake_run), create_run, script)
 
 
 def launch_spec_of(context: TaskContext, env: dict[str, str]) -> LaunchSpec:

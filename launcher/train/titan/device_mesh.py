@@ -44,7 +44,7 @@ def init_parallel_dims(config: JobConfig) -> ParallelDims:
     if dims.world_size > 1 and not dims.fsdp_enabled:
         sys.exit(
             "error: FSDP needs at least two ranks; set parallelism.data_parallel_shard_degree to -1, lower "
-            "another degree, or use more nodes (--nodes-per-replica)"
+            "another degree, or use more nodes (--nodes-per-replica, or sbatch -N)"
         )
     tensor = dims.get_optional_mesh("tp")
     if tensor is not None and parallelism.enable_async_tensor_parallel and device_type != "cpu":

@@ -90,7 +90,9 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
     assert memory_message(62) == "memory: about 62 of the 79 GiB per GPU (calculated)"
     assert "100 of the 140 GiB" in memory_message(100, gpu_type="nvidia_h200")
     assert "about 100 GiB" in memory_message(100, gpu_type="a100"), "the A100 exists with two memory sizes"
-    assert memory_message(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
+    assert memory_message(100).endswith(
+        ": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica (sbatch -N)"
+    )
 
 
 def test_preflight_of_replay_counts_only_the_tokens_of_its_batch_schedule() -> None:

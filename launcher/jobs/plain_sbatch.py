@@ -1,0 +1,116 @@
+"""Create a run in its first task, after a plain sbatch. Several tasks may do this concurrently."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import KitError, UsageError
+from launcher.common.events.launcher_log import log_error, log_line
+from launcher.common.files import create_once
+from launcher.config.settings import Settings
+from launcher.jobs.resume import fit_to_initial_weights
+from launcher.jobs.run_creation import check_run, create_run, pin_initial_checkpoint
+from launcher.lighthouse.task_claim import claim_lighthouse
+from launcher.preflight.checks import PreflightResult
+from launcher.replica_group.manifest_writer import LighthouseRef
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
+
+#: The variables in which Slurm reports a job's requests, by setting.
+SLURM_REQUESTS = {"account": "SLURM_JOB_ACCOUNT", "partition": "SLURM_JOB_PARTITION", "qos": "SLURM_JOB_QOS"}
+#: Contains the commands that ``slurm/arguments.sh`` has derived from the job script's arguments.
+EXPORTS_VARIABLE = "LAUNCHER_JOB_EXPORTS"
+#: Matches the value of ``--gpus-per-node``, such as ``8`` or ``h100:8``.
+GPU_REQUEST_PATTERN = re.compile(r"(?:(?P<type>[^:,]+):)?(?P<count>[1-9][0-9]*)")
+
+
+def create_array_run(
+    settings: Settings, run: RunDir, env: Mapping[str, str], script: Sequence[str], slurm: Slurm
+) -> None:
+    """Check the settings, claim a lighthouse and create the run, or raise UsageError."""
+    settings = _settings_for_new_run(settings, env, script, slurm)
+    training = _check_job(settings, env)
+    lighthouse: LighthouseRef = ("", None)
+    if settings.uses_torchft:
+        lighthouse = claim_lighthouse(
+            settings, run.array_job_id, training.method, env.get("SLURM_SUBMIT_HOST", ""), slurm
+        )
+    _store_arguments(run, env)
+    create_run(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""), _job_requests(env, slurm))
+
+    _, folder = lighthouse
+    if folder and folder.name != run.manifest().lighthouse_name:  # A faster task chose another lighthouse.
+        folder.release(run.array_job_id)
+    for line in training.log_lines:
+        log_line(line)
+
+
+def prepare_conventional_job(settings: Settings, run: RunDir, env: Mapping[str, str]) -> PreflightResult:
+    """Check a job without replica groups, and protect its inputs against later changes."""
+    training = _check_job(settings, env)
+    pin_initial_checkpoint(settings)
+    _store_arguments(run, env)
+    return training
+
+
+def _check_job(settings: Settings, env: Mapping[str, str]) -> PreflightResult:
+    if profile := env.get("TFT_PROFILE"):  # The job scripts clear this variable once they have applied it.
+        log_error(f"warning: TFT_PROFILE={profile} does not apply to a plain sbatch of an earlier version's job script")
+    return check_run(fit_to_initial_weights(settings, log_line))
+
+
+def _store_arguments(run: RunDir, env: Mapping[str, str]) -> None:
+    if commands := env.get(EXPORTS_VARIABLE):
+        run.path.mkdir(parents=True, exist_ok=True)
+        create_once(run.arguments, f"{commands}\n", mode=0o600)
+
+
+def _settings_for_new_run(settings: Settings, env: Mapping[str, str], script: Sequence[str], slurm: Slurm) -> Settings:
+    """Complete the settings with what sbatch's arguments determine: the script, and the number and size of groups."""
+    count = int(env["SLURM_ARRAY_TASK_COUNT"])
+    first = int(env["SLURM_ARRAY_TASK_MIN"])
+    last = int(env["SLURM_ARRAY_TASK_MAX"])
+    if (first, last) != (0, count - 1):
+        raise UsageError(
+            f"the array's indices run from {first} to {last} in {count} tasks, but must be 0 to N-1; "
+            f"submit with --array=0-{count - 1} (or set TFT_RUN to join an existing run)"
+        )
+
+    update: dict[str, object] = {"script": ""}
+    if script:
+        update = {"script": script[0], "flags": list(script[1:])}
+    if "nodes_per_replica" not in settings.model_fields_set:
+        update["nodes_per_replica"] = int(env.get("SLURM_JOB_NUM_NODES") or "1")
+    # A user's command in a single task runs without torchft, unless a lighthouse is configured.
+    is_without_torchft = settings.kind.has_own_environment and count == 1 and not settings.lighthouse
+    update["replicas"] = 0 if is_without_torchft else count  # 0 selects `RunKind.PLAIN_COMMAND`.
+    if not settings.partition and "SLURM_JOB_PARTITION" in env:
+        update["partition"] = env["SLURM_JOB_PARTITION"]
+    if request := GPU_REQUEST_PATTERN.fullmatch(env.get("SLURM_GPUS_PER_NODE", "")):
+        if request["type"]:
+            update["gpu_type"] = request["type"]
+        uses_all_gpus = settings.ranks_per_node is None
+        if uses_all_gpus and settings.gpus_per_node > int(request["count"]):
+            sizes = _node_sizes(int(request["count"]), env, slurm)
+            update["gpus_per_node"] = min([settings.gpus_per_node, *sizes])
+    return settings.model_copy(update=update)
+
+
+def _node_sizes(requested_gpus: int, env: Mapping[str, str], slurm: Slurm) -> list[int]:
+    """Return the GPU counts that the array's tasks may get. With ``--exclusive``, a task gets all GPUs of its node."""
+    with absorb("query the GPUs of the partition's nodes", KitError):
+        nodes = slurm.nodes(env.get("SLURM_JOB_PARTITION", ""))
+        return [node.gpus for node in nodes if node.gpus >= requested_gpus]
+    return []
+
+
+def _job_requests(env: Mapping[str, str], slurm: Slurm) -> dict[str, str]:
+    """Return this task's account, partition, QOS and time limit, which may come from the flags of a plain sbatch."""
+    requests = {name: env[variable] for name, variable in SLURM_REQUESTS.items() if env.get(variable)}
+    with absorb("query the time limit, which a resume would inherit", KitError):
+        limit = slurm.job_fields(f"{env['SLURM_ARRAY_JOB_ID']}_{env['SLURM_ARRAY_TASK_ID']}").get("TimeLimit", "")
+        if limit[:1].isdigit():  # The other values mean that no limit is set for the job.
+            requests["time_limit"] = limit
+    return requests

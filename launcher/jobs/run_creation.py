@@ -1,0 +1,83 @@
+"""Check and create a run. `submit`, a local run and the first task of a plain sbatch all use this module.
+
+A protection for new runs belongs here. Only these remain specific to `launcher/jobs/submit.py`:
+
+- The checks of the partition, the nodes and the Slurm options, and the exclusion of bad nodes, change the request.
+  Slurm has already granted the request when a task starts.
+- The checks of the working directory, the environment and the container predict whether a task can start.
+- The bucket is tested from the machine that uploads, because compute nodes often have no internet access. The uploader
+  reports a bucket that is not writable or that contains another run.
+- ``submission.json`` records sbatch's flags, which a task never receives. Later tasks are copied from a running one.
+
+A task rejects a reused job ID in ``slurm/common.sh``, because its Python code would already be the old run's copy.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from launcher.checkpoints import on_disk
+from launcher.config import flag_lists, titan_config
+from launcher.config.settings import Settings
+from launcher.extras.own_command import command_check
+from launcher.extras.own_command.parsing import script_copy
+from launcher.node import image
+from launcher.preflight import checks, unused_settings
+from launcher.preflight.checks import PreflightResult
+from launcher.replica_group.manifest_writer import LighthouseRef, write_manifest
+from launcher.run import wandb_run
+from launcher.run.directory import RunDir
+
+
+def check_run(settings: Settings, *, needs_data: bool = True) -> PreflightResult:
+    """Run the preflight checks for this kind of run, and return its plan with warnings, or raise UsageError."""
+    image.check_pyxis_settings(settings)
+    if settings.kind.is_user_code:
+        training = command_check.check_script(settings)
+    else:
+        training = checks.check_training(settings, needs_data=needs_data)
+    return dataclasses.replace(training, messages=(*training.messages, *_warnings(settings, training)))
+
+
+def _warnings(settings: Settings, training: PreflightResult) -> Iterator[str]:
+    yield from unused_settings.inapplicable_setting_warnings(settings, settings.kind)
+    if not settings.kind.is_user_code and not training.saves:
+        yield from unused_settings.checkpoint_setting_warnings(settings)
+
+    is_wandb_in_file = "enable_wandb" in training.file_values.get("metrics", {})
+    is_wandb_in_flags = any("enable_wandb" in flag for flag in settings.flags)
+    env = {**settings.variables, **os.environ}
+    unused_login = wandb_run.unused_login_warning(env, is_wandb_in_file or is_wandb_in_flags)
+    if warning := unused_login or wandb_run.missing_client_warning(env):
+        yield warning
+
+
+def pin_initial_checkpoint(settings: Settings) -> None:
+    """Protect the checkpoint that the run starts from against pruning. Write errors are ignored."""
+    if settings.kind.is_user_code:
+        return
+    if flag := flag_lists.flags_by_field(settings.flags).get("checkpoint.initial_load_path"):
+        path = flag_lists.flag_value(flag)
+    else:
+        path = titan_config.load_toml(settings.config).get("checkpoint", {}).get("initial_load_path", "")
+    checkpoint = Path(str(path))
+    if path and (checkpoint / on_disk.METADATA_FILE).is_file():
+        on_disk.pin_checkpoint(checkpoint)
+
+
+def create_run(
+    settings: Settings,
+    training: PreflightResult,
+    run: RunDir,
+    lighthouse: LighthouseRef,
+    user: str,
+    job_requests: Mapping[str, str] | None = None,
+) -> None:
+    """Write the files that define a run. If several processes do this concurrently, the first one wins."""
+    pin_initial_checkpoint(settings)
+    write_manifest(settings, training, run, lighthouse, user, job_requests)
+    if settings.command:
+        script_copy.save_script_copy(run, [settings.script, *settings.flags])
