@@ -28,6 +28,9 @@ class FindingKind(NamedTuple):
 
 
 FINDING_KINDS: Mapping[str, FindingKind] = {
+    "after_checkpoint_failed": FindingKind(
+        "An `--after-checkpoint` command failed", "Yes", "Read its log, and run it for that checkpoint yourself"
+    ),
     "alerts_lost": FindingKind("The `--on-alert` command fails", "Yes", "Test the command with `launcher doctor`"),
     "bad_node": FindingKind(
         "Replica groups were lost repeatedly on one node", "Yes", "Ask an administrator to drain the node"
@@ -102,7 +105,10 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     ),
     "log_silent": FindingKind("A given log contains no events", "Unknown", "Check that it is a replica group's log"),
     "loss_jump": FindingKind(
-        "The loss rose suddenly and has stayed high", "Yes", "If it does not recover, roll back as the message shows"
+        "The loss is far above its best level",
+        "Yes",
+        "If it does not recover, roll back as the message shows",
+        Response.USER_IF_CRITICAL,
     ),
     "loss_nan": FindingKind(
         "The loss is not finite", "Yes, but uselessly", "Cancel, and resume from an earlier checkpoint", Response.USER
@@ -185,11 +191,17 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Without that group",
         "Ask an administrator to check the node",
     ),
+    "tokens_short": FindingKind(
+        "The run is more than 5% short of its planned tokens", "Yes", "Resume with the steps that the message names"
+    ),
     "two_quorums": FindingKind(
         "A replica group trains apart from the current quorum",
         "Yes, but one side's steps are discarded",
         "Check the network to the lighthouse",
         Response.LAUNCHER,
+    ),
+    "wandb_off": FindingKind(
+        "The run uses W&B, but its guardian sends no alerts there", "Yes", "Run `wandb login`, or follow the message"
     ),
     "weights_differ": FindingKind(
         "The replica groups have different weights",

@@ -30,6 +30,7 @@ def test_training_metrics_report_progress_speed_and_time_left() -> None:
         "loss": 2.5,
         "validation": [{"dataset": "web", "step": 20, "loss": 2.25}],
         "tokens": 20_000,
+        "planned_tokens": None,
         "epochs": {"c4": 0.0, "mine": 1.0},
         "tokens_per_second": 2000.0,
         "steps_per_second": 2.0,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from launcher.monitor.diagnosis.findings import diagnose
-from launcher.monitor.state.progress import TrainingProgress, detect_loss_spike
+from launcher.monitor.state.progress import TrainingProgress
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
 from tests.support.events import add_commits, add_event, training_state
@@ -34,7 +34,7 @@ def test_loss_jump_is_reported_until_loss_recovers() -> None:
     for step, loss in enumerate([4.0, 4.1, 4.2], start=100):
         assert "loss_jump" not in messages_by_kind(state), "fewer than three high losses do not count as a jump"
         add_event(state, 120.0 + step, "metrics", 0, step=step, loss=loss)
-    assert "the loss jumped from 2." in messages_by_kind(state)["loss_jump"]
+    assert "the loss rose from 2." in messages_by_kind(state)["loss_jump"]
 
     add_event(state, 230.0, "metrics", 0, step=103, loss=2.5)
     assert "loss_jump" not in messages_by_kind(state)
@@ -45,4 +45,3 @@ def test_noisy_initial_loss_decline_is_not_a_loss_spike() -> None:
     for step in range(200):
         progress.record_loss(step, 11 * 0.98**step + 2 + step % 2)
     assert progress.loss_spike is None
-    assert detect_loss_spike([5.0] * 10) is None
