@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +14,7 @@ from launcher.config.setting_layers import resolve_settings
 from launcher.preflight.batch_size import SHIPPED_BATCH_SIZES, DerivedBatchSize, derive_batch_size
 from launcher.preflight.checks import check_training
 from tests.support.paths import REPOSITORY
+from tests.support.resumes import set_up, submit
 
 LLAMA_CONFIG = str(REPOSITORY / "configs" / "llama3.1-8b.toml")
 
@@ -131,3 +134,38 @@ def test_preflight_stores_derived_batch_size_and_warns_about_idle_gpus() -> None
     assert "uses --micro-batches-per-group 1" in sixteen_groups.messages[0]
     assert six_groups.micro_batches == 8
     assert any(line.startswith("suggestion: 33% of the GPU time is idle") for line in six_groups.log_lines)
+
+
+@pytest.fixture
+def stopped_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Provide the name of a run with a checkpoint and a fixed batch of four micro-batches."""
+    set_up(tmp_path, monkeypatch)
+    run = submit(replicas=4)
+    run.save(10)
+    return run.name
+
+
+@pytest.mark.parametrize(("replicas", "samples"), [(2, 4), (3, 3), (7, 7)])
+def test_resumed_elastic_run_fits_auto_batch_to_its_new_groups(stopped_run: str, replicas: int, samples: int) -> None:
+    elastic = submit(resume=stopped_run, batch_schedule="elastic")
+    resumed = submit(resume=elastic.name, replicas=replicas, micro_batches_per_group="auto")
+
+    assert resumed.run.manifest().samples_per_step == samples
+    assert ("training.global_batch_size" in resumed.text) == (samples != 4)
+    assert resumed.samples(11, 11) == elastic.samples(11, 12)[:samples]
+
+
+@pytest.mark.parametrize(("schedule", "share"), [("fixed", "auto"), ("fixed", 1), ("fixed", 0), ("elastic", 1)])
+def test_advice_for_resume_on_too_many_groups_works(stopped_run: str, schedule: str, share: int | str) -> None:
+    options = {"resume": stopped_run, "replicas": 7, "batch_schedule": schedule, "micro_batches_per_group": share}
+    with pytest.raises(UsageError, match="for 7 replica groups") as error:
+        submit(**options)
+    (flag,) = re.findall(r"`-- (\S+)`", str(error.value))
+    assert submit(flag, **options).run.manifest().micro_batches == 7
+
+
+def test_batch_size_flag_of_a_resume_takes_precedence_over_auto(stopped_run: str) -> None:
+    options = {"replicas": 3, "batch_schedule": "elastic", "micro_batches_per_group": "auto"}
+    resumed = submit(*batch_size_flags(4), resume=stopped_run, **options)
+    assert resumed.run.manifest().samples_per_step == 4
+    assert "--micro-batches-per-group has no effect" in resumed.text
