@@ -55,7 +55,7 @@ def describe_schedule(text: str, batch: Batch, groups: int) -> str:
         smallest = min(size for _, size in BatchSchedule.parse(text, batch.micro_batches).entries)
         return f"the steps follow a recorded batch schedule, whose smallest step has {smallest} micro-batches"
     if groups == 1:
-        return "the elastic batch schedule has no effect until the run has several replica groups"
+        return "the elastic batch schedule has no effect, because the run starts with one replica group"
     return (
         f"if a replica group is lost, a step has {batch.elastic(groups - 1, groups).micro_batches} of "
         f"{batch.micro_batches} micro-batches, and {batch.elastic_throughput(groups - 1, groups):.0%} of the "

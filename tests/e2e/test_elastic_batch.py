@@ -59,12 +59,12 @@ def test_replay_option_reproduces_weights_of_elastic_batch_run_that_lost_a_group
     (workspace.root / "lose_a_group.py").write_text(LOSE_A_GROUP)
     options = ("configs/debug-cpu.toml", "--device=cpu", "--ranks-per-node=1", "--replicas=3")
     flags = ("--experimental.custom_import=lose_a_group", f"--training.steps={STEPS}")
-    elastic = ("--micro-batches-per-group=2", "--batch-schedule=elastic")
+    elastic = ("--micro-batches-per-group=1", "--batch-schedule=elastic")
     name, run = train(workspace, tmp_path / "elastic", *options, *elastic, "--", *flags)
-    rejoined = re.fullmatch(r"1:6,5:4,(\d+):6", run["batch_schedule"])
+    rejoined = re.fullmatch(r"1:3,5:2,(\d+):3", run["batch_schedule"])
     assert rejoined, run["batch_schedule"]
-    assert run["training"]["tokens"] == (6 * STEPS - 2 * (int(rejoined[1]) - 5)) * SEQ_LEN
-    assert len(re.findall(r"(?m)^\d+  .*from token", workspace.launcher("text", name, "--step=5"))) == 4
+    assert run["training"]["tokens"] == (3 * STEPS - (int(rejoined[1]) - 5)) * SEQ_LEN
+    assert len(re.findall(r"(?m)^\d+  .*from token", workspace.launcher("text", name, "--step=5"))) == 2
 
     _, replay = train(workspace, tmp_path / "replay", f"--replay={name}", "--replicas=2")
     assert replay["fingerprint_step"] == STEPS

@@ -45,7 +45,7 @@ def check_history(seed: int, case_counts: Counter[str]) -> None:
         shard = heal(groups, members, case_counts)
         shard = shard.after(shard.schedule.with_elastic_step(len(shard.weights), len(members), target))
         size = len(shard.weights[-1])
-        assert full / 2 <= size <= full
+        assert full / 2 < size <= full
         assert size == full or len(members) < target
 
         for member in members if rng.random() < 0.6 else rng.sample(members, 1):  # Otherwise the commit is split.
@@ -87,8 +87,16 @@ def test_elastic_batch_keeps_seven_eighths_of_throughput_with_seven_of_eight_gro
 
 
 def test_elastic_batch_size_stays_between_half_and_full_batch_as_groups_leave() -> None:
-    assert [elastic_size(8, groups, 8) for groups in range(9, 0, -1)] == [8, 8, 7, 6, 5, 4, 6, 4, 4]
-    assert elastic_size(8, 5, 6) == 8, "five groups process the full batch as fast as six"
+    assert [elastic_size(8, groups, 8) for groups in range(9, 0, -1)] == [8, 8, 7, 6, 5, 8, 6, 8, 8]
+    assert elastic_size(8, 6, 6) == 8, "an undisturbed run keeps an uneven batch"
+
+
+@pytest.mark.parametrize(("initial", "full"), [(2, 8), (6, 8), (8, 56), (8, 64), (16, 128), (64, 64)])
+def test_elastic_batch_is_the_largest_that_leaves_no_remaining_group_idle(initial: int, full: int) -> None:
+    batch = Batch(micro_batches=full, micro_batch_samples=8)
+    for groups in range(1, initial):
+        even = [size for size in range(groups, full + 1, groups) if not batch.resized(size).idle_fraction(groups)]
+        assert elastic_size(full, groups, initial) == max(even)
 
 
 def test_batch_schedule_at_max_entries_returns_to_full_batch() -> None:

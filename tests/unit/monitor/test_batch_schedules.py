@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from launcher.monitor.diagnosis.batch_cost import LONG_ABSENCE_SECONDS, describe_fixed_batch_cost
+from launcher.monitor.diagnosis.batch_cost import (
+    LONG_ABSENCE_SECONDS,
+    describe_batch_problem,
+    describe_fixed_batch_cost,
+)
 from launcher.monitor.display.run_metrics import exported_metrics, failure_metrics, training_metrics
 from launcher.monitor.display.screen import describe_speed
 from launcher.monitor.state.run_state import RunState
@@ -77,3 +81,12 @@ def test_throughput_cost_of_fixed_batch_is_reported_after_long_group_absence_unt
 @pytest.mark.parametrize(("schedule", "micro_batches"), [("elastic", 8), ("fixed", 56)])
 def test_fixed_batch_cost_is_not_reported_if_elastic_batch_would_not_help(schedule: str, micro_batches: int) -> None:
     assert not describe_fixed_batch_cost(state_with_missing_group(schedule, micro_batches), 2 * LONG_ABSENCE_SECONDS)
+
+
+@pytest.mark.parametrize(("schedule", "has_idle_gpus"), [("elastic", False), ("fixed", True)])
+def test_scaling_from_eight_groups_to_seven_idles_gpus_only_with_fixed_batch(
+    schedule: str, has_idle_gpus: bool
+) -> None:
+    state = with_manifest(state_with_missing_group(schedule), group_size=8)
+    add_event(state, 200.0, "resize", replicas=7)
+    assert bool(describe_batch_problem(state)) == has_idle_gpus
