@@ -65,14 +65,14 @@ def test_classic_script_trains_one_model_on_two_nodes(shell: Workspace, sandbox:
     assert len(final_gradient_norms(output)) == 2
 
 
-@pytest.mark.parametrize("model", ["llama3", "qwen3"])
+@pytest.mark.parametrize(("model", "flavor"), [("llama3", "tiny"), ("qwen3", "debugmodel")])
 def test_array_script_trains_two_groups_that_share_their_gradients(
-    shell: Workspace, sandbox: Sandbox, model: str
+    shell: Workspace, sandbox: Sandbox, model: str, flavor: str
 ) -> None:
     with lighthouse(min_replicas=2) as address:
         shell = shell.with_env({"TORCHFT_LIGHTHOUSE": address, "TFT_RANKS_PER_NODE": "2"})
         # With this time limit, Slurm sends the warning signal while the tasks run.
-        script = ["llama3.1-8b-pretraining-torchft.sh", "--model.name", model]
+        script = ["llama3.1-8b-pretraining-torchft.sh", "--model.name", model, "--model.flavor", flavor]
         outputs = train(shell, sandbox, "--array=0-1", "--time=10", *script)
     assert all(f"Building {model}" in output for output in outputs)
     first, second = map(final_gradient_norms, outputs)

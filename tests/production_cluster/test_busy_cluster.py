@@ -21,7 +21,8 @@ LIGHTHOUSE_UP = "launcher lighthouse up --detach"
 def test_run_finishes_despite_queue_reboot_and_power_loss_at_quota(start_cluster):
     cluster = start_cluster(3, trainer=True, SlurmdTimeout=3000)
     cluster.root("sacctmgr --immediate modify qos normal set MaxTRESPerUser=gres/gpu=16")
-    first, second = (cluster.sbatch(OTHER_JOB, "--exclusive", f"--nodes={nodes}", user="bob") for nodes in (1, 2))
+    first = cluster.sbatch(OTHER_JOB, "--exclusive", "--qos=high", user="bob")
+    second = cluster.sbatch(OTHER_JOB, "--exclusive", "--qos=high", "--nodes=2", user="bob")
     cluster.wait_for_state(f"{first},{second}", "RUNNING")
     profile = cluster.put("mine.yaml", "start_wait: 5\nmin_step_seconds: 1\nvariables: {FROM_PROFILE: 'yes'}\n")
     cluster.run(LIGHTHOUSE_UP)
