@@ -19,7 +19,7 @@ def variables_to_record(env: Mapping[str, str], *, is_in_config: bool) -> dict[s
     """Return the value of `Manifest.wandb`. ``is_in_config`` is the value of ``metrics.enable_wandb``."""
     if is_disabled(env) or not (is_enabled(env) or is_in_config):
         return {}
-    variables = _project_variables(env)
+    variables = project_variables(env)
     variables["WANDB_MODE"] = "offline" if is_offline(env) else "online"
     if url := _url_without_login(env):
         variables["WANDB_BASE_URL"] = url
@@ -42,7 +42,7 @@ def variables_for_resume(recorded: Mapping[str, str], env: Mapping[str, str]) ->
 
 def variables_for_monitor(recorded: Mapping[str, str], env: Mapping[str, str]) -> dict[str, str]:
     """Return the variables with which a monitor logs to the same project as the run's replica groups."""
-    variables = _project_variables(recorded)
+    variables = project_variables(recorded)
     # A key in the environment is never sent to a server that only the manifest names.
     has_own_choice = is_enabled(env) or is_disabled(env) or _has_key(env)
     if not has_own_choice:
@@ -89,7 +89,7 @@ def _has_key(env: Mapping[str, str]) -> bool:
     return bool(env.get("WANDB_API_KEY") or env.get("WANDB_IDENTITY_TOKEN_FILE"))
 
 
-def _project_variables(env: Mapping[str, str]) -> dict[str, str]:
+def project_variables(env: Mapping[str, str]) -> dict[str, str]:
     return {name: env[name] for name in PROJECT_VARIABLES if env.get(name)}
 
 

@@ -4,63 +4,63 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 from unittest import mock
 
 from launcher.common.errors import KitError, UsageError
+from launcher.preflight.saved_run import SavedRun
 from launcher.run.directory import Outputs
+from launcher.run.wandb_access import project_variables
 from launcher.run.wandb_run import project_name as default_project
 from launcher.run.wandb_run import sanitize_wandb_env
 
 
 class Chart(NamedTuple):
-    """The title and the x and y metrics of a W&B line plot. Metrics that start with ``tft/`` come from the monitor."""
+    """A W&B line plot, which is stacked if it has several metrics. Those that start with ``tft/`` are the monitor's."""
 
     title: str
-    y: str
-    x: str = "Step"
-    needs_trainer: bool = True
-    """Whether only the built-in and torchtitan trainers provide the metric, and a user's own code does not."""
+    y: Sequence[str]
+    x: str = "WallTime"
+    """The monitor's "Step" counts seconds, so only the metrics of the replica groups may use that axis."""
 
 
 #: Maximum number of W&B runs in one chart.
 MAX_RUNS_PER_CHART = 100
-#: Panels by section.
-CHARTS = {
-    "Training": [
-        Chart("Loss", "loss_metrics/global_avg_loss"),
-        Chart("Validation loss", "validation_metrics/loss"),
-        Chart("Tokens per second and GPU", "throughput(tps)"),
-        Chart("MFU (%)", "mfu(%)"),
-        Chart("Gradient norm", "grad_norm"),
-        Chart("Memory (GiB)", "memory/max_reserved(GiB)"),
-    ],
-    # These also have data for a user's own code, and when the compute nodes cannot reach W&B.
-    "Training, as sampled by the monitor": [
-        Chart("Loss of the run", "tft/loss", "tft/step", needs_trainer=False),
-        Chart("Steps per second", "tft/steps_per_second", "tft/step", needs_trainer=False),
-        Chart("Validation loss of the run", "tft/validation_loss", "tft/step"),
-        Chart("Tokens per second of the run", "tft/tokens_per_second", "tft/step"),
-    ],
-    "Step time breakdown (s)": [
-        Chart("Computing", "tft/step_seconds_compute"),
-        Chart("Exchanging gradients", "tft/step_seconds_exchange"),
-        Chart("Waiting for other replica groups", "tft/step_seconds_wait"),
-        Chart("Reading data", "tft/step_seconds_read"),
-        Chart("Saving checkpoints", "tft/step_seconds_save"),
-        Chart("Other", "tft/step_seconds_other"),
-    ],
-    "Failures and recoveries, over seconds since the start": [
-        Chart("Replica groups in the quorum", "tft/quorum_members", needs_trainer=False),
-        Chart("Goodput", "tft/goodput", needs_trainer=False),
-        Chart("Failures", "tft/incidents", needs_trainer=False),
-        Chart("Recoveries", "tft/recoveries", needs_trainer=False),
-        Chart("Time to recover (s)", "tft/time_to_recover_s", needs_trainer=False),
-        Chart("Step", "tft/step", needs_trainer=False),
-        Chart("Time remaining (s)", "tft/seconds_left"),
-        Chart("Failed commits", "tft/failed_commits", needs_trainer=False),
-    ],
-}
+STEP_PHASES = ("compute", "exchange", "wait", "read", "save", "other")
+
+
+def select_charts(*, is_user_code: bool, has_validation: bool) -> dict[str, list[Chart]]:
+    """Return the charts for which such a run has data, by section."""
+    speed = Chart("Total tokens per second", ["tft/tokens_per_second"])
+    if is_user_code:  # It reports no tokens.
+        speed = Chart("Steps per second", ["tft/steps_per_second"])
+    sections = {
+        "Health": [
+            Chart("Replica groups in the quorum", ["tft/quorum_members"]),
+            speed,
+            Chart("Loss of the run", ["tft/loss"], x="tft/step"),
+            Chart("Current problems (see `launcher status`)", ["tft/findings"]),
+            Chart("Failures", ["tft/incidents"]),
+            Chart("Goodput", ["tft/goodput"]),
+        ]
+    }
+    if is_user_code:
+        return sections
+
+    sections["Training"] = [
+        Chart("Loss", ["loss_metrics/global_avg_loss"], x="Step"),
+        Chart("Gradient norm", ["grad_norm"], x="Step"),
+        Chart("Time remaining (s)", ["tft/seconds_left"]),
+    ]
+    if has_validation:
+        sections["Training"].append(Chart("Validation loss", ["validation_metrics/loss"], x="Step"))
+    sections["Performance"] = [
+        Chart("Step time (s)", [f"tft/step_seconds_{phase}" for phase in STEP_PHASES]),
+        Chart("MFU (%)", ["mfu(%)"], x="Step"),
+        Chart("Memory (GiB)", ["memory/max_reserved(GiB)"], x="Step"),
+    ]
+    return sections
 
 
 def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> str:
@@ -69,20 +69,26 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
     It shows the named run with one line per replica group or, if ``run`` is empty, all runs with one line each.
     Raises UsageError without a W&B entity, and KitError if wandb is missing or the workspace cannot be saved.
     """
+    name = f"tft-{run}" if run.isdecimal() else run
+    is_user_code = False
+    has_validation = False
+    if saved := _find_run(outputs, run):
+        name = saved.name
+        is_user_code = saved.manifest.kind.is_user_code
+        has_validation = bool(saved.value("validation.enable"))
+        os.environ |= project_variables(saved.manifest.wandb)
+
     sanitize_wandb_env()
     entity = entity or os.getenv("WANDB_TEAM") or os.getenv("WANDB_ENTITY") or ""
     if not entity:
         raise UsageError("no W&B entity for the workspace; pass --entity or set WANDB_ENTITY")
 
-    name, is_user_code = f"tft-{run}" if run.isdecimal() else run, False
-    if run:
-        with contextlib.suppress(KitError, OSError):  # The run may be queued, or belong to another cluster.
-            manifest = outputs.find(run).manifest()
-            name, is_user_code = manifest.run, manifest.kind.is_user_code
     try:
         import wandb
 
-        workspace = build_workspace(name, entity, project or default_project(), is_user_code=is_user_code)
+        workspace = build_workspace(
+            name, entity, project or default_project(), is_user_code=is_user_code, has_validation=has_validation
+        )
     except ModuleNotFoundError as error:
         raise KitError(f"{error.name} is not installed; run `pip install wandb wandb-workspaces`") from error
 
@@ -97,16 +103,30 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
     )
 
 
-def build_workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
+def _find_run(outputs: Outputs, name: str) -> SavedRun | None:
+    if name:
+        with contextlib.suppress(KitError, OSError):  # The run may be queued, or belong to another cluster.
+            run = outputs.find(name)
+            return SavedRun(run, run.manifest())
+    return None
+
+
+def build_workspace(
+    run: str, entity: str, project: str, *, is_user_code: bool = False, has_validation: bool = False
+) -> Any:
     """Return an unsaved W&B workspace for one run (all if ``run`` is empty), omitting trainer charts for user code."""
     import wandb_workspaces.reports.v2 as reports
     import wandb_workspaces.workspaces as workspaces
 
     sections = []
-    for section, charts in CHARTS.items():
-        shown = [chart for chart in charts if not (is_user_code and chart.needs_trainer)]
-        if panels := [reports.LinePlot(title=chart.title, x=chart.x, y=[chart.y]) for chart in shown]:
-            sections.append(workspaces.Section(name=section, is_open=True, panels=panels))
+    for section, charts in select_charts(is_user_code=is_user_code, has_validation=has_validation).items():
+        panels = [
+            reports.LinePlot(
+                title=chart.title, x=chart.x, y=list(chart.y), plot_type="stacked-area" if len(chart.y) > 1 else "line"
+            )
+            for chart in charts
+        ]
+        sections.append(workspaces.Section(name=section, is_open=True, panels=panels))
 
     # The tag identifies a run even if the user has set WANDB_RUN_GROUP.
     runs: dict[str, Any] = (
