@@ -1,21 +1,18 @@
-"""Replay all events of a run to collect the history that its report shows."""
+"""Collect the history of a run that its report shows."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from launcher.checkpoints.on_disk import list_checkpoints
-from launcher.common.events.event_types import Event, MetricsEvent, ValidationEvent
 from launcher.extras.object_storage import uploader
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.formatting import printable
 from launcher.monitor.logs.rank_logs import locate_rank_log, read_tail
-from launcher.monitor.state.goodput import HANG_SECONDS, TimeLoss
-from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.monitor.state.stalls import last_commit_time
@@ -23,20 +20,10 @@ from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 
-#: Number of lines from the end of a failed rank's log that the report shows, and the number of such logs.
-EXCERPT_LINES, MAX_EXCERPTS = 15, 50
-#: The report's activity label for each group state. Nothing is drawn for an empty label.
-STATE_LABELS = {
-    GroupState.PENDING: "waiting",
-    GroupState.REQUEUED: "waiting",
-    GroupState.STARTING: "waiting",
-    GroupState.WAITING: "waiting",
-    GroupState.HEALING: "healing",
-    GroupState.TRAINING: "training",
-    GroupState.STALLED: "stalled",
-    GroupState.LOST: "lost",
-    GroupState.DONE: "",
-}
+#: Number of lines from the end of a failed rank's log that the report shows.
+EXCERPT_LINES = 15
+#: Maximum number of such logs.
+MAX_EXCERPTS = 50
 
 
 class ActivitySpan(NamedTuple):
@@ -61,7 +48,7 @@ class RunHistory:
     validation: Mapping[str, Mapping[int, float]]
     """Loss of each validation set, by step."""
     steps: Sequence[tuple[float, int]]
-    """The time and the number of committed steps, recorded whenever that number increased."""
+    """The time and the number of committed steps, in order."""
     checkpoints: Mapping[str, Sequence[int]]
     lanes: Mapping[int, Sequence[ActivitySpan]]
     excerpts: Mapping[str, Sequence[str]]
@@ -74,21 +61,20 @@ class RunHistory:
 
 def read_history(run: RunDir) -> RunHistory:
     """Replay a run's logs, query Slurm and the lighthouse, and list its checkpoints to collect the report's data."""
-    recorder = _HistoryRecorder()
-    with Watcher.for_run(run, Slurm(), use_cache=False) as watcher:
-        watcher.on_event = recorder.record_event
+    with Watcher.for_run(run, Slurm()) as watcher:
         watcher.poll(final=True)
         snapshot = watcher.snapshot()
         state = snapshot.state
+        timeline = state.timeline
 
         start = state.first_event or state.manifest.created
         end = max(start + 1.0, snapshot.now)
-        stalls = recorder.stalls
+        stalls = timeline.stalls
         if snapshot.is_stalled and (last_commit := last_commit_time(state)):
             stalls = [*stalls, (last_commit, end)]
         default_changes = [(start, "waiting")]  # For a group that has no events.
         lanes = {
-            replica: mark_stalls(activity_spans(recorder.changes.get(replica, default_changes), end), stalls)
+            replica: mark_stalls(activity_spans(timeline.activities.get(replica, default_changes), end), stalls)
             for replica in sorted(state.groups)
         }
         return RunHistory(
@@ -96,10 +82,10 @@ def read_history(run: RunDir) -> RunHistory:
             findings=watcher.update_findings(),
             start=start,
             end=end,
-            losses=recorder.losses,
-            gradient_norms=recorder.gradient_norms,
-            validation=recorder.validation,
-            steps=recorder.steps,
+            losses=timeline.losses.points,
+            gradient_norms=timeline.gradient_norms.points,
+            validation={name: curve.points for name, curve in timeline.validation.items()},
+            steps=[(t, step) for step, t in timeline.step_times.points.items()],
             checkpoints=_checkpoints_by_location(run),
             lanes=lanes,
             excerpts=_read_excerpts(run, state),
@@ -122,65 +108,6 @@ def _checkpoints_by_location(run: RunDir) -> dict[str, list[int]]:
     on_disk = [step for step, _ in list_checkpoints(folder)]
     locations = {str(folder): on_disk, **uploader.uploaded_steps(run)}
     return {location: steps for location, steps in locations.items() if steps}
-
-
-@dataclass(slots=True)
-class _HistoryRecorder:
-    """Collects the losses, step times and group activity changes over a whole run, for the report's plots."""
-
-    losses: dict[int, float] = field(default_factory=dict)
-    gradient_norms: dict[int, float] = field(default_factory=dict)
-    validation: dict[str, dict[int, float]] = field(default_factory=dict)
-    steps: list[tuple[float, int]] = field(default_factory=list)
-    changes: dict[int, list[tuple[float, str]]] = field(default_factory=dict)
-    stalls: list[tuple[float, float]] = field(default_factory=list)
-    """The periods in which the run made no progress because of a failure that had not been detected yet."""
-    _last_commit: float = 0.0
-    _detection_seconds: float = 0.0
-
-    def record_event(self, state: RunState, event: Event) -> None:
-        """Record the activity changes, new highest step and losses from an event already applied to ``state``.
-
-        A repeated step overwrites its earlier loss, and a training loss that is not a number is ignored.
-        """
-        may_have_changed = state.groups if event.replica is None else [event.replica]
-        for replica in may_have_changed:
-            activity = _activity_label(state, replica)
-            changes = self.changes.setdefault(replica, [])
-            if not changes or changes[-1][1] != activity:
-                changes.append((event.t, activity))
-
-        detection_seconds = state.goodput.lost[TimeLoss.DETECTION]
-        if (seconds := detection_seconds - self._detection_seconds) > HANG_SECONDS:
-            self.stalls.append((self._last_commit, self._last_commit + seconds))
-        self._last_commit, self._detection_seconds = state.goodput.last_commit or 0.0, detection_seconds
-
-        latest_step = self.steps[-1][1] if self.steps else 0
-        if state.step > latest_step:
-            self.steps.append((event.t, state.step))
-
-        if isinstance(event, MetricsEvent) and event.loss is not None:
-            with contextlib.suppress(TypeError, ValueError):  # A user's script can report arbitrary values.
-                self.losses[int(event.step)] = float(event.loss)
-                if event.grad_norm is not None:
-                    self.gradient_norms[int(event.step)] = float(event.grad_norm)
-        elif isinstance(event, ValidationEvent):
-            losses = self.validation.setdefault(str(event.dataset), {})
-            losses[int(event.step)] = float(event.loss)
-
-
-def _activity_label(state: RunState, replica: int) -> str:
-    """Return a group's activity label for the report, counting a planned exit as waiting.
-
-    The label is "waiting", "healing", "training", "validating", "stalled" or "lost", or "" if the group is done.
-    """
-    group = state.group(replica)
-    incident = state.unresolved_incident(replica)
-    if group.state is GroupState.LOST and incident is not None and incident.is_planned:
-        return "waiting"
-    if group.state is GroupState.TRAINING and group.latest_attempt.activity == "validation":
-        return "validating"
-    return STATE_LABELS[group.state]
 
 
 def mark_stalls(spans: Sequence[ActivitySpan], stalls: Sequence[tuple[float, float]]) -> list[ActivitySpan]:
