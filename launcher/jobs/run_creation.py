@@ -28,7 +28,7 @@ from launcher.node import image
 from launcher.preflight import checks, unused_settings
 from launcher.preflight.checks import PreflightResult
 from launcher.replica_group.manifest_writer import LighthouseRef, write_manifest
-from launcher.run import wandb_run
+from launcher.run import wandb_access, wandb_run
 from launcher.run.directory import RunDir
 
 
@@ -51,7 +51,7 @@ def _warnings(settings: Settings, training: PreflightResult) -> Iterator[str]:
     is_wandb_in_flags = any("enable_wandb" in flag for flag in settings.flags)
     env = {**settings.variables, **os.environ}
     unused_login = wandb_run.unused_login_warning(env, is_wandb_in_file or is_wandb_in_flags)
-    if warning := unused_login or wandb_run.missing_client_warning(env):
+    if warning := unused_login or wandb_run.missing_client_warning(env) or wandb_access.missing_login_warning(env):
         yield warning
 
 

@@ -60,6 +60,8 @@ class WandbServer:
 
         self.runs: dict[str, ReceivedRun] = {}
         self.alerts: list[str] = []
+        self.alert_levels: dict[str, str] = {}
+        """The level of each alert, by title."""
         self.views: list[dict[str, Any]] = []
         self.requests = 0
 
@@ -83,7 +85,7 @@ class WandbServer:
         return [run for run in [*self.runs.values()] if run.job_type == job_type]
 
     def panels(self) -> dict[str, bool]:
-        """Return each panel of the latest dashboard, and whether a run that its filter selects has data for it."""
+        """Return each panel of the latest dashboard, and whether a run that its filter selects has all its keys."""
         view = self.views[-1]
         section = json.loads(view["spec"])["section"]
         filters = section["runSets"][0]["filters"]["filters"]
@@ -91,7 +93,7 @@ class WandbServer:
         rows = [row for run in runs if all(_matches(run, each) for each in filters) for row in run.rows]
         charts = [panel["config"] for part in section["panelBankConfig"]["sections"] for panel in part["panels"]]
         return {
-            chart["chartTitle"]: any(chart["xAxis"] in row and row.keys() & chart["metrics"] for row in rows)
+            chart["chartTitle"]: any({chart["xAxis"], *chart["metrics"]} <= row.keys() for row in rows)
             for chart in charts
         }
 
@@ -117,6 +119,7 @@ class WandbServer:
                 return {"createRunFiles": {"runID": variables["run"], "uploadHeaders": [], "files": files}}
             case "NotifyScriptableRunAlert":
                 self.alerts.append(variables["title"])
+                self.alert_levels[variables["title"]] = variables["severity"]
                 return {"notifyScriptableRunAlert": {"success": True}}
             case "UpsertView2":
                 self.views.append(variables)

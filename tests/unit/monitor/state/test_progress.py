@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.state.progress import TrainingProgress
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
@@ -45,3 +46,16 @@ def test_noisy_initial_loss_decline_is_not_a_loss_spike() -> None:
     for step in range(200):
         progress.record_loss(step, 11 * 0.98**step + 2 + step % 2)
     assert progress.loss_spike is None
+
+
+def test_lasting_rise_needs_attention_but_does_not_fail_a_finished_run() -> None:
+    state = training_state(1)
+    snapshot = Snapshot(state=state, now=110.0)
+    verdicts = []
+    for step, loss in enumerate([3.0] * 30 + [9.0] * 50):
+        add_event(state, 110.0, "metrics", 0, step=step, loss=loss)
+        verdicts.append(judge(snapshot, diagnose(snapshot)).health)
+    assert verdicts[-2:] == [Health.HEALTHY, Health.NEEDS_ATTENTION]
+
+    add_event(state, 110.0, "exit", 0, code=0, finished=True)
+    assert [(each.kind, each.severity) for each in diagnose(snapshot)] == [("loss_jump", "warning")]
