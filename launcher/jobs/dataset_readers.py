@@ -1,33 +1,40 @@
-"""Keep `launcher assets` from changing the token files of an active run."""
+"""Keep `launcher assets` from changing the token files of a run that is active or waits to be resumed."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import cache
 from pathlib import Path
 
+from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.system import Echo
-from launcher.data.mix import parse_mix, parse_validation_sets
+from launcher.data.identity import Dataset, inspect_dataset
+from launcher.data.mix import MixEntry, parse_mix, parse_validation_sets
 from launcher.jobs.runs import active_runs
-from launcher.preflight.saved_run import SavedRun
+from launcher.preflight.saved_run import SavedRun, find_latest_successor
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 
 #: torchtitan's defaults for ``training.dataset`` and ``validation.dataset``.
 DEFAULT_DATASET = "c4_test"
 DEFAULT_VALIDATION_SET = "c4_validation"
+NEW_NAME_ADVICE = "import the new data under a new --name, with --first-shard for more C4 shards (docs/guides/data.md)"
 
 
 def require_no_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, names: Collection[str]) -> None:
-    """Raise UsageError if changing the token files ``names`` in ``folder`` would affect an active run in ``outputs``.
-
-    A failed query only causes a warning, because the ranks also detect a changed file.
-    """
+    """Raise UsageError if changing the token files ``names`` in ``folder`` would harm a run in ``outputs``."""
     if not names:
         return
     location = os.path.realpath(folder)
     changed = {location, *(os.path.join(location, name) for name in names)}
+    _require_no_active_reader(outputs, slurm, echo, folder, changed)
+    _require_no_stopped_reader(outputs, echo, folder, changed)
+
+
+def _require_no_active_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, changed: set[str]) -> None:
+    """Protect the data of active runs. A failed query only causes a warning, because the ranks also detect a change."""
     try:
         readers = [run for run in outputs.runs() if not run.has_ended() and changed & _data_paths(run)]
         active = active_runs(outputs, slurm, echo) if readers else []
@@ -36,19 +43,65 @@ def require_no_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, 
         return
     if affected := [run.name for run in readers if run in active]:
         raise UsageError(
-            f"{folder} is in use by {', '.join(affected)}, so its token files must not change: import the data under "
-            "a new --name, or wait for the run to end"
+            f"{folder} is in use by {', '.join(affected)}, so its token files must not change: {NEW_NAME_ADVICE}"
         )
 
 
-def _data_paths(run: RunDir) -> set[str]:
-    """Return the real paths of a run's datasets, without the suffix of a token file, or none if they are unknown."""
+def _require_no_stopped_reader(outputs: Outputs, echo: Echo, folder: Path, changed: set[str]) -> None:
+    """Protect the sample order of stopped runs. A run that has finished or was continued only causes a warning."""
+    inspect = cache(lambda path: inspect_dataset(path)[0])
+    readers = [run for run in outputs.runs() if _would_lose_sample_order(run, changed, inspect)]
+    unfinished = [
+        run.name for run in readers if not (run.finished.exists() or find_latest_successor(outputs, run.name))
+    ]
+    if unfinished:
+        raise UsageError(
+            f"changing {folder} would destroy the sample order that a resume of {', '.join(unfinished)} needs: "
+            f"{NEW_NAME_ADVICE}, or move the directory away to build it from scratch"
+        )
+    if readers:
+        echo(
+            f"warning: after this change, a resume of {', '.join(run.name for run in readers)} can only read {folder} "
+            f"from its start. To keep the sample order, {NEW_NAME_ADVICE}"
+        )
+
+
+def _would_lose_sample_order(run: RunDir, changed: set[str], inspect: Callable[[str], Dataset]) -> bool:
+    """Return True if the run has a checkpoint, and a ``changed`` path still holds the run's training data.
+
+    A dataset that has already changed is not protected, so that it can be restored.
+    """
     try:
         saved = SavedRun(run, run.manifest())
-        parts = parse_mix(saved.value("training.dataset", DEFAULT_DATASET), saved.value("training.dataset_path"))
+        if not list_checkpoints(run.checkpoints):
+            return False
+        parts = _training_sets(saved)
+        for part, recorded in zip(parts, saved.manifest.datasets, strict=False):
+            original = Dataset(path=part.path, tokens=recorded["tokens"], fingerprint=recorded.get("fingerprint", ""))
+            if _location(part) in changed and not original.differs_from(inspect(part.path)):
+                return True
+    except (KitError, OSError, ValueError):  # The run is private, or its dataset is gone.
+        return False
+    return False
+
+
+def _training_sets(saved: SavedRun) -> list[MixEntry]:
+    return list(parse_mix(saved.value("training.dataset", DEFAULT_DATASET), saved.value("training.dataset_path")))
+
+
+def _location(dataset: MixEntry) -> str:
+    """Return the real path of a dataset, without the suffix of a token file."""
+    return os.path.realpath(dataset.path).removesuffix(".bin").removesuffix(".idx")
+
+
+def _data_paths(run: RunDir) -> set[str]:
+    """Return the `_location` of each of a run's datasets, or none if they are unknown."""
+    try:
+        saved = SavedRun(run, run.manifest())
+        parts = _training_sets(saved)
         if saved.value("validation.enable"):
             sets = saved.value("validation.dataset", DEFAULT_VALIDATION_SET)
             parts += parse_validation_sets(sets, saved.value("validation.dataset_path"))
     except (KitError, ValueError):  # The run has not started, or is private.
         return set()
-    return {os.path.realpath(part.path).removesuffix(".bin").removesuffix(".idx") for part in parts}
+    return {_location(part) for part in parts}
