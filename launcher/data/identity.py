@@ -102,8 +102,8 @@ def verified_files(path: str) -> list[VerifiedFile]:
 
     This reads a few kilobytes of each file, so it misses an edit between the windows that keeps a file's length.
     """
-    files = token_files(path)
     try:
+        files = token_files(path)
         return map_in_threads(partial(VerifiedFile, windows=-(-MIN_WINDOWS // len(files))), files)
     except OSError as error:
         raise ValueError(f"the token files in {path} cannot be read ({error})") from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -90,3 +91,40 @@ def test_groups_save_last_step_and_stop_when_one_of_many_token_files_changes(sta
     assert terminal.wait_for_exit(120) != 0
     assert f"{tmp_path}/data/0.bin has changed" in terminal.text
     assert [*dict(list_checkpoints(run.checkpoints))] == [max(trained_steps(run, 0), trained_steps(run, 1))]
+
+
+#: Only the second rank of group 1 cannot read while the file ``OUTAGE`` exists.
+FAIL_READS = """
+import os
+from launcher.data.identity import VerifiedFile
+
+original = VerifiedFile.read
+
+def read(file, offset, size):
+    if (os.environ["REPLICA_GROUP_ID"], os.environ["RANK"]) == ("1", "1") and os.path.exists(os.environ["OUTAGE"]):
+        raise FileNotFoundError(file.path)
+    return original(file, offset, size)
+
+VerifiedFile.read = read
+"""
+
+
+def test_group_whose_second_rank_waits_for_a_token_file_is_not_restarted(start: Start, tmp_path: Path) -> None:
+    outage = tmp_path / "outage"
+    flags = ("--training.steps=9000", "--fault_tolerance.process_group_timeout_ms=10000")
+    terminal = start(FAIL_READS, "--replicas=2", "--", *flags, TFT_MIN_STEP_SECONDS="0.3", OUTAGE=str(outage))
+    run = terminal.run()
+    eventually(lambda: trained_steps(run, 1) > 5, 120, "both groups train")
+    outage.touch()
+    time.sleep(35)  # This outlasts the all-reduce timeout and the guardian's wait after it.
+    step = trained_steps(run, 0)
+    outage.unlink()
+
+    eventually(lambda: trained_steps(run, 1) > step + 2, 120, "both groups train again")
+    events = read_recent_events(run.events(1))
+    assert {event.rank for event in events if event.get("what") == "data"} == {1}
+    assert not [event for event in events if event.kind in ("exit", "dropped_out")]
+    first_log, second_log = ((run.rank_log_dir(1, 1) / f"{rank}.log").read_text() for rank in (0, 1))
+    assert first_log.count("should_commit=True") >= step
+    assert "should_commit=True" not in second_log
+    assert "should_commit=False" in second_log

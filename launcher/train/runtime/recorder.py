@@ -26,6 +26,8 @@ class Recorder:
         self._file = AsyncAppender(path) if path else None
         self.busy_changes = 0
         """How often a `busy` block has been entered or left."""
+        self._activity = ""
+        """The name of the innermost `busy` block."""
 
     def record(self, event: Event) -> None:
         """Queue one event for the background writer, or discard it if there is no path. Disk errors are not raised."""
@@ -42,13 +44,16 @@ class Recorder:
     @contextlib.contextmanager
     def busy(self, what: str) -> Iterator[None]:
         """Record ``busy`` events around the block, which suspend hang detection for up to 30 minutes."""
+        outer_activity = self._activity
+        self._activity = what
         self.record(BusyEvent(what=what))
         self.busy_changes += 1
         try:
             yield
         finally:
             self.busy_changes += 1
-            self.record(BusyEvent(what=""))
+            self._activity = outer_activity
+            self.record(BusyEvent(what=outer_activity))
 
     def attach_to_torchft(self) -> None:
         """Divert torchft's structured logs from the text log to events: all errors, and quorums and commits on rank 0.
