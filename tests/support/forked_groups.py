@@ -44,7 +44,7 @@ def start_group(
     flags = trainer_flags(
         REPOSITORY / "configs" / "debug-cpu.toml",
         folder,
-        *(*flags, "--model.sizes.dim=32", "--model.sizes.n_layers=1"),
+        *("--model.sizes.dim=32", "--model.sizes.n_layers=1"),
         *("--training.steps=10000", "--training.seq_len=16", f"--training.dataset_path={folder.parent / 'data'}"),
         *(
             f"--training.global_batch_size={MICRO_BATCHES * RANKS}",
@@ -52,6 +52,7 @@ def start_group(
             "--fault_tolerance.enable",
         ),
         *(f"--fault_tolerance.replica_id={number}", f"--fault_tolerance.group_size={groups}"),
+        *flags,
     )
     output = folder / f"{number}.{attempt}"
     output.mkdir(parents=True)

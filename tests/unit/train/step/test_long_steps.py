@@ -6,7 +6,7 @@ import math
 import random
 
 from launcher.data.step_layout import plan_layout
-from launcher.train.step.leave_checks import MAX_CHECK_INTERVAL, split_at_leave_checks
+from launcher.train.step.long_steps import MAX_CHECK_INTERVAL, split_into_stretches
 
 
 def test_all_groups_check_equally_often_and_before_they_send_gradients() -> None:
@@ -16,7 +16,7 @@ def test_all_groups_check_equally_often_and_before_they_send_gradients() -> None
         count = rng.randint(initial_groups, 200)
         usual_share = math.ceil(count / initial_groups)
         layout = plan_layout(count, rng.randint(1, 7), rng.choice([0, 50]))
-        splits = [split_at_leave_checks(share, layout.largest_share, usual_share) for share in layout.shares]
+        splits = [split_into_stretches(share, layout.largest_share, usual_share) for share in layout.shares]
 
         longest_stretch = 2 * min(usual_share, MAX_CHECK_INTERVAL)
         for share, stretches in zip(layout.shares, splits, strict=True):
