@@ -15,6 +15,7 @@ from tests.support.workspace import Workspace
 
 pytestmark = [pytest.mark.slurm, pytest.mark.release, pytest.mark.timeout(600)]
 
+GUIDE_FLAGS = ("--experimental.custom_import", "examples.control_model", "--model.flavor", "control")
 #: torchtitan requires a GPU, so each rank adapts it to CPUs when Python starts.
 SITE = """
 import os
@@ -65,15 +66,11 @@ def test_classic_script_trains_one_model_on_two_nodes(shell: Workspace, sandbox:
     assert len(final_gradient_norms(output)) == 2
 
 
-@pytest.mark.parametrize(("model", "flavor"), [("llama3", "tiny"), ("qwen3", "debugmodel")])
-def test_array_script_trains_two_groups_that_share_their_gradients(
-    shell: Workspace, sandbox: Sandbox, model: str, flavor: str
-) -> None:
+def test_array_script_trains_two_groups_that_share_their_gradients(shell: Workspace, sandbox: Sandbox) -> None:
     with lighthouse(min_replicas=2) as address:
         shell = shell.with_env({"TORCHFT_LIGHTHOUSE": address, "TFT_RANKS_PER_NODE": "2"})
         # With this time limit, Slurm sends the warning signal while the tasks run.
-        script = ["llama3.1-8b-pretraining-torchft.sh", "--model.name", model, "--model.flavor", flavor]
-        outputs = train(shell, sandbox, "--array=0-1", "--time=10", *script)
-    assert all(f"Building {model}" in output for output in outputs)
+        outputs = train(shell, sandbox, "--array=0-1", "--time=10", "llama3.1-8b-pretraining-torchft.sh", *GUIDE_FLAGS)
+    assert all("Building llama3 control" in output for output in outputs)
     first, second = map(final_gradient_norms, outputs)
     assert first == second != []

@@ -50,7 +50,7 @@ def test_run_finishes_despite_queue_reboot_and_power_loss_at_quota(start_cluster
     eventually(run.finished.exists, 300, "the run finishes")
     eventually(lambda: not {"RUNNING", "PENDING"} & set(cluster.queue("%T")), 180, "the tasks exit")
     status = json.loads(cluster.run("launcher status --json", on="login-1"))
-    assert (status["step"], status["tokens"]) == (180, 180 * run.manifest().tokens_per_step)
+    assert (status["step"], status["training"]["tokens"]) == (180, 180 * run.manifest().tokens_per_step)
     assert not run_violations(run)
 
 
