@@ -59,3 +59,25 @@ def test_sandbox_network_is_required_to_disconnect_a_node_and_changes_the_lighth
     sandbox._write_hosts_files("198.18.7", ["worker-0"])
     assert "198.18.7.10 worker-0" in (tmp_path / "net" / "hosts").read_text()
     assert sandbox.environment()["TFT_LIGHTHOUSE_HOST"] == "198.18.7.1"
+
+
+@pytest.mark.parametrize(
+    ("program", "owner", "is_killed"),
+    [("slurmstepd", "mine", True), ("slurmstepd", "other", False), ("tail", "mine", False)],
+)
+def test_sandbox_down_recognizes_its_slurmstepd_without_an_environment_by_the_open_log(
+    tmp_path: Path, program: str, owner: str, is_killed: bool
+) -> None:
+    for name in ("mine", "other"):
+        (tmp_path / name / "log").mkdir(parents=True)
+        (tmp_path / name / MARKER_FILE).touch()
+    executable = tmp_path / program
+    executable.symlink_to("/bin/sh")
+
+    with (tmp_path / owner / "log/slurmd.log").open("w") as log:
+        process = subprocess.Popen([executable], env={}, stdin=subprocess.PIPE, stdout=log)
+    try:
+        Sandbox(tmp_path / "mine").down()
+    finally:
+        process.communicate(timeout=30)  # A shell that has survived exits at the end of its input.
+    assert process.returncode == (-signal.SIGKILL if is_killed else 0)
