@@ -28,7 +28,8 @@ class PollSchedule:
     def is_run_over(self) -> bool:
         """Return True if the run has finished, or has had no active task for longer than the timeout."""
         state = self._watcher.state
-        timeout = max(NO_TASKS_TIMEOUT_SECONDS, 0.0 if state.cancelled else self._requeue_timeout)
+        is_cancelled = state.cancelled or self._watcher.snapshot().was_cancelled_in_slurm
+        timeout = max(NO_TASKS_TIMEOUT_SECONDS, 0.0 if is_cancelled else self._requeue_timeout)
         if self._run.is_local:  # Without Slurm, nothing can restart the run.
             timeout = 0.0
         # Use the time of the last poll, so that a monitor that was suspended (SIGSTOP) polls before it exits.

@@ -9,12 +9,20 @@ from collections.abc import Iterator
 
 from launcher.checkpoints.on_disk import list_checkpoints, saves_in_progress
 from launcher.common.errors import KitError
-from launcher.common.events.event_types import Event, NodeEvent, QueuedEvent, SuspendedEvent, TaskEndedEvent
+from launcher.common.events.event_types import (
+    Event,
+    NodeEvent,
+    QueuedEvent,
+    SuspendedEvent,
+    TaskEndedEvent,
+    TaskStoppedEvent,
+)
 from launcher.common.files import probe_disk_full
 from launcher.common.protocol.exit_causes import Cause
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
 from launcher.monitor.state.group_state import GroupState
+from launcher.monitor.state.requeues import is_obsolete, was_stopped
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.run.directory import RunDir
@@ -90,6 +98,7 @@ def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event
     """Yield events for the requeues, exits, node failures and suspensions in ``status`` that ``state`` lacks."""
     yield from _requeue_events(state, status)
     yield from _task_end_events(state, status)
+    yield from _task_stop_events(state, status)
     yield from _node_failure_events(state, status)
     yield from _suspension_events(state, status)
 
@@ -124,6 +133,22 @@ def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
             continue
         if group.latest_attempt.task in ("", task.name) and group.latest_attempt.launched_at < status.queried_at:
             yield TaskEndedEvent(t=status.queried_at, replica=task.task)
+
+
+def _task_stop_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
+    """Yield a ``task_stopped`` event for each unfinished group whose last task ends without a failure."""
+    for job in status.jobs:
+        group = None if job.task is None else state.groups.get(job.task)
+        if group is None or group.state is GroupState.DONE or not was_stopped(job, status.queried_at):
+            continue
+        attempt = group.latest_attempt
+        is_cancelled = job.state == "CANCELLED"
+        is_known = attempt.was_task_cancelled if is_cancelled else attempt.was_task_stopped
+        if is_known or attempt.launched_at >= status.queried_at or is_obsolete(state, job, group):
+            continue
+        # With the time of the query, a run that has ended would appear to have lasted until now.
+        t = min(status.queried_at, state.last_event or status.queried_at)
+        yield TaskStoppedEvent(t=t, replica=job.task, cancelled=is_cancelled)
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
