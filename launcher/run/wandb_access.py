@@ -65,8 +65,10 @@ def describe_conflict(recorded: Mapping[str, str], env: Mapping[str, str]) -> st
 
 def lacks_login(env: Mapping[str, str]) -> bool:
     """Return True if W&B is set to log online, but has no key."""
+    if _has_key(env):
+        return False
     is_online = is_enabled(env) and not is_offline(env)
-    return is_online and not _has_key(env) and not has_stored_login(env)
+    return is_online and not has_stored_login(env)
 
 
 def login_command(env: Mapping[str, str]) -> str:
