@@ -39,7 +39,7 @@ def run_supervisor(pipe: Connection, heartbeat_ms: int) -> None:
     from launcher.lighthouse.relay import Relay
     from launcher.lighthouse.server_output import ServerOutputReader
 
-    listener = ServerOutputReader(print)
+    listener = ServerOutputReader()
     log = Path(tempfile.mkstemp()[1])
     flags = [f"--heartbeat_timeout_ms={heartbeat_ms}", f"--join_timeout_ms={JOIN_TIMEOUT_MS}"]
     program = str(REPOSITORY / "launcher" / "lighthouse" / "server.py")

@@ -6,11 +6,11 @@ defines its history, because every new quorum continues from that step or a late
 
 from __future__ import annotations
 
-import contextlib
 import json
 from pathlib import Path
 
 from launcher.checkpoints.on_disk import latest_intact_checkpoint, step_in_name
+from launcher.common.logs import ignore_errors
 
 LINEAGE_FILE = "quorums.json"
 #: Only the latest quorums are kept, because every heal transfers the list.
@@ -34,20 +34,20 @@ def has_diverged(earlier: Lineage, steps: int, later: Lineage) -> bool:
 def write_lineage(checkpoint: Path, lineage: Lineage) -> None:
     """Store a lineage, if there is one, in an unfinished checkpoint. The weights are worth saving without it."""
     if lineage:
-        with contextlib.suppress(OSError):
+        with ignore_errors(OSError):
             (checkpoint / LINEAGE_FILE).write_text(json.dumps(lineage))
 
 
 def read_lineage(checkpoint: Path) -> Lineage:
     """Return a checkpoint's lineage, which is empty if the checkpoint has no readable one."""
-    with contextlib.suppress(OSError, ValueError, TypeError):
+    with ignore_errors(OSError, ValueError, TypeError):
         return tuple((int(first), int(quorum)) for first, quorum in json.loads((checkpoint / LINEAGE_FILE).read_text()))
     return ()
 
 
 def find_superseding_checkpoint(checkpoint: Path) -> Path | None:
     """Return the latest intact checkpoint next to ``checkpoint`` if it continues another history, or else None."""
-    with contextlib.suppress(OSError):
+    with ignore_errors(OSError):
         latest, _ = latest_intact_checkpoint(checkpoint.parent)
         step = step_in_name(checkpoint)
         if (

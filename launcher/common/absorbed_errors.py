@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from launcher.common.events.launcher_log import log_error
+from launcher.common.logs import logger
 
 #: Each operation logs at most one error within this interval, because most of them are retried at every poll.
 LOG_INTERVAL_SECONDS = 600.0
@@ -25,13 +25,13 @@ def absorb(operation: str, *errors: type[Exception]) -> Iterator[None]:
 
 
 def log_absorbed(operation: str, error: Exception) -> None:
-    """Log that ``operation`` failed, or only count the error if the operation logged one recently."""
+    """Log that ``operation`` failed, at the debug level if the operation logged one recently."""
     now = time.monotonic()
     logged_at, omitted = _history.get(operation, (now - 2 * LOG_INTERVAL_SECONDS, 0))
     if now - logged_at < LOG_INTERVAL_SECONDS:
         _history[operation] = logged_at, omitted + 1
+        logger.debug("debug: could not %s: %s: %s", operation, type(error).__name__, error)
         return
     _history[operation] = now, 0
     repeats = f" ({omitted} more since the previous message)" if omitted else ""
-    with contextlib.suppress(OSError, ValueError):  # The log may be on the disk that caused the error, or be closed.
-        log_error(f"could not {operation}: {type(error).__name__}: {error}{repeats}")
+    logger.warning(f"could not {operation}: {type(error).__name__}: {error}{repeats}")

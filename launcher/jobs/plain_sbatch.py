@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, UsageError
-from launcher.common.events.launcher_log import log_error, log_line
 from launcher.common.files import create_once
+from launcher.common.logs import logger
 from launcher.config.settings import Settings
 from launcher.jobs.resume import fit_to_initial_weights
 from launcher.jobs.run_creation import check_run, create_run, pin_initial_checkpoint
@@ -44,7 +44,7 @@ def create_array_run(
     if folder and folder.name != run.manifest().lighthouse_name:  # A faster task chose another lighthouse.
         folder.release(run.array_job_id)
     for line in training.log_lines:
-        log_line(line)
+        logger.info(line)
 
 
 def prepare_conventional_job(settings: Settings, run: RunDir, env: Mapping[str, str]) -> PreflightResult:
@@ -57,8 +57,10 @@ def prepare_conventional_job(settings: Settings, run: RunDir, env: Mapping[str, 
 
 def _check_job(settings: Settings, env: Mapping[str, str]) -> PreflightResult:
     if profile := env.get("TFT_PROFILE"):  # The job scripts clear this variable once they have applied it.
-        log_error(f"warning: TFT_PROFILE={profile} does not apply to a plain sbatch of an earlier version's job script")
-    return check_run(fit_to_initial_weights(settings, log_line))
+        logger.warning(
+            f"warning: TFT_PROFILE={profile} does not apply to a plain sbatch of an earlier version's job script"
+        )
+    return check_run(fit_to_initial_weights(settings, logger.info))
 
 
 def _store_arguments(run: RunDir, env: Mapping[str, str]) -> None:

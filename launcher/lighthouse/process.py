@@ -14,6 +14,7 @@ from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import probe_disk_full
 from launcher.common.import_paths import module_argv
+from launcher.common.logs import ignore_errors
 from launcher.common.system import CommandRunner, run, start_detached, wait_until
 from launcher.lighthouse.client import connection_problem, status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
@@ -53,7 +54,7 @@ def early_exit_risk(run: CommandRunner = run) -> str:
     if seconds != resource.RLIM_INFINITY:
         return f"processes on this machine are limited to {seconds / 60:.0f} min of CPU time (`ulimit -t`)"
 
-    with contextlib.suppress(QueryError):  # The machine may not have systemd.
+    with ignore_errors(QueryError):  # The machine may not have systemd.
         if run(KILL_USER_PROCESSES_QUERY).stdout.strip() == "b true" and not _survives_logout():
             return "this machine kills your processes when you log out"
     return ""

@@ -13,7 +13,7 @@ from functools import cache
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, QueryError
-from launcher.common.events.launcher_log import log_error, log_line
+from launcher.common.logs import logger
 from launcher.config.settings import Settings
 from launcher.lighthouse.client import format_url, is_same_endpoint, unreachable_message
 from launcher.lighthouse.discovery import NoLighthouseError, discover_lighthouse
@@ -52,8 +52,8 @@ def claim_lighthouse(
     outputs = Outputs(settings.outputs)
     default_url = format_url(submit_host, settings.lighthouse_port) if submit_host else ""
     deadline = time.monotonic() + settings.start_wait
-    log_once = cache(log_line)
-    log_error_once = cache(log_error)
+    log_once = cache(logger.info)
+    log_error_once = cache(logger.warning)
     while True:
         try:
             if candidates := _find_candidates(outputs, settings.lighthouse):
@@ -119,7 +119,7 @@ def _claim_first_usable(
             errors.append(error)
             continue
         if candidate.problem:
-            log_line(f"the lighthouse {url} is no longer running, so a replica group will take it over")
+            logger.info(f"the lighthouse {url} is no longer running, so a replica group will take it over")
         return url, candidate.folder
     raise errors[0]
 

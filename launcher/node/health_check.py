@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from launcher.common.events.launcher_log import log_error
 from launcher.common.hardware import infiniband, nvml
+from launcher.common.logs import logger
 from launcher.common.system import call_with_timeout, run
 from launcher.node import gpus
 
@@ -122,5 +122,5 @@ def _check_infiniband() -> str:
         return f"InfiniBand link lost on {', '.join(lost)}"
     if unplugged and up:
         names = ", ".join(sorted(unplugged))
-        log_error(f"InfiniBand link on {names} went down after this node booted; check for a loose cable")
+        logger.warning(f"InfiniBand link on {names} went down after this node booted; check for a loose cable")
     return ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from launcher.common.errors import KitError
-from launcher.common.events.launcher_log import log_error
+from launcher.common.logs import logger
 from launcher.config.settings import Settings
 from launcher.run.directory import RunDir
 from launcher.run.manifest import Manifest
@@ -48,5 +48,5 @@ class TaskContext:
         try:
             nodes = self.slurm.allocated_nodes(self.task_id)
         except KitError as error:
-            log_error(f"could not check for lost nodes: {error}")
+            logger.warning(f"could not check for lost nodes: {error}")
         return [name for name in nodes if name not in self.excluded_nodes]

@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
 from launcher.common.events.event_types import ExitEvent
-from launcher.common.events.launcher_log import log_error, record_event
+from launcher.common.events.launcher_log import record_event
 from launcher.common.files import create_once, exists_in_listing
+from launcher.common.logs import logger
 from launcher.node.exit_diagnosis import oom_kill_count
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.job_requeue import JobRequeue
@@ -66,13 +67,15 @@ def requeue_to_clear_oom_state(context: TaskContext, env: Mapping[str, str], oom
         if run.array_job_id not in context.slurm.dependency_job_ids():
             return False
     except KitError as error:
-        log_error(f"could not check whether another job waits for this one: {error}")
+        logger.warning(f"could not check whether another job waits for this one: {error}")
         return False
 
     problem = "after an OOM kill on this node, Slurm may record the job as OUT_OF_MEMORY and not start `afterok` jobs"
     would_repeat_training = exists_in_listing(run.command_file) or not exists_in_listing(run.finished)
     if would_repeat_training:
-        log_error(f"warning: {problem}; run `scontrol update JobId=ID Dependency=afterany:{context.task_id}` for each")
+        logger.warning(
+            f"warning: {problem}; run `scontrol update JobId=ID Dependency=afterany:{context.task_id}` for each"
+        )
         return False
-    log_error(f"{problem}; requeuing the task once to clear that state")
+    logger.warning(f"{problem}; requeuing the task once to clear that state")
     return JobRequeue(context, env).requeue()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import threading
 import time
@@ -12,7 +11,7 @@ from functools import cache
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
-from launcher.common.events.launcher_log import log_error
+from launcher.common.logs import ignore_errors, logger
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.relay import Relay
 from launcher.node.task_context import TaskContext
@@ -38,7 +37,7 @@ class LighthouseLink:
         self._failing_since: float | None = None
         """Monotonic time since which all connections have failed."""
         self._is_closed = False
-        self._log_once = cache(log_error)
+        self._log_once = cache(logger.warning)
 
     def start_relay(self, may_connect: Callable[[], bool]) -> str:
         """Start the relay through which the ranks reach the lighthouse, and return its URL."""
@@ -80,7 +79,7 @@ class LighthouseLink:
         """Shut down the connections to a replaced lighthouse, which keeps serving if it has lost the file system."""
         with self._lock:
             for connection in [each for each, number in self._generations.items() if number < generation]:
-                with contextlib.suppress(OSError):  # The relay has closed the connection.
+                with ignore_errors(OSError):  # The relay has closed the connection.
                     connection.shutdown(socket.SHUT_RDWR)
 
     def _probe(self) -> bool:

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import LAUNCHER, KitError
-from launcher.common.events.launcher_log import log_error, log_line
 from launcher.common.files import create_once, exists_in_listing
+from launcher.common.logs import logger
 from launcher.lighthouse.hosted import start_hosted
 from launcher.lighthouse.process import terminate_supervisor
 from launcher.lighthouse.registry import Address, Election, LighthouseDir, TakeoverTerms
@@ -125,7 +125,7 @@ class OutageHandler:
             self._hosted = start_hosted(self._folder, node_address, terms.heartbeat_ms, generation)
             self._hosted_generation = generation + 1
         except (KitError, OSError, subprocess.TimeoutExpired) as error:
-            log_error(f"could not take over the lighthouse on {node}: {error}")
+            logger.warning(f"could not take over the lighthouse on {node}: {error}")
             self._retry_at = time.monotonic() + RETRY_BACKOFF_SECONDS
             return
         finally:
@@ -135,7 +135,7 @@ class OutageHandler:
             f"the lighthouse was lost, and now runs with its guardian on {node}. To move them to a login node, run "
             f"`{self._restart_command}` there"
         )
-        log_line(message)
+        logger.info(message)
         if not is_handover:
             self._send(self._context.run, message)
 
@@ -167,7 +167,7 @@ class OutageHandler:
             f"replica groups will block if one is lost. Restart it with `{self._restart_command}` "
             "(docs/guides/troubleshooting.md)"
         )
-        log_error(message)
+        logger.warning(message)
         self._send(run, message)
 
     @property

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from launcher.common.events.event_types import ExitEvent, ReadyEvent
-from launcher.common.events.launcher_log import log_error, read_recent_events
+from launcher.common.events.launcher_log import read_recent_events
+from launcher.common.logs import logger
 from launcher.common.protocol.exit_causes import Cause, Next
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.task_context import TaskContext
@@ -70,14 +71,14 @@ def report_recovery(attempt: Attempt, recovery: Recovery) -> None:
         )
     )
     output = f"; full output: {failure.output}" if failure.output else ""
-    log_error(f"{attempt.name} failed: {failure.reason}{output}")
-    log_error(f"{attempt.name} is {decision.next.value} ({decision.why})")
+    logger.warning(f"{attempt.name} failed: {failure.reason}{output}")
+    logger.warning(f"{attempt.name} is {decision.next.value} ({decision.why})")
 
     has_trained = recovery.record.newest or has_any_group_passed(attempt.context, step=0)
     if gives_up and not has_trained:
         simpler_setup = suggest_fallback(attempt.context.manifest, recovery.record.cause)
         if simpler_setup:
-            log_error(simpler_setup)
+            logger.warning(simpler_setup)
 
 
 def has_any_group_passed(context: TaskContext, step: int) -> bool:

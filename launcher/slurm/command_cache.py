@@ -20,6 +20,7 @@ from typing import Any
 from launcher.common.errors import KitError, QueryError
 from launcher.common.files import write_atomic
 from launcher.common.locks import acquire_lock
+from launcher.common.logs import ignore_errors
 from launcher.common.system import DEFAULT_TIMEOUT, CommandRunner
 
 #: Parent of the per-user cache directories.
@@ -89,7 +90,7 @@ class CommandCache:
         A result is ``[exit code, stdout, stderr]``. Unreadable entries are ignored, and so are entries with a future
         timestamp, because the clock must have been set back.
         """
-        with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
+        with ignore_errors(OSError, ValueError, TypeError, LookupError):
             result: list[Any] = json.loads(path.read_bytes())
             queried_at = result.pop(0)
             if self._permanent_error in result[2] and 0 <= time.time() - queried_at < PERMANENT_ERROR_TTL_SECONDS:
@@ -113,6 +114,6 @@ class CommandCache:
         except QueryError as error:
             result = [None, "", str(error)]
         if path is not None:
-            with contextlib.suppress(KitError):  # Other processes then run the command themselves.
+            with ignore_errors(KitError):  # Other processes then run the command themselves.
                 write_atomic(path, json.dumps([queried_at, *result]), mode=0o600)
         return result

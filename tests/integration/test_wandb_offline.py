@@ -124,7 +124,7 @@ def test_two_concurrent_monitors_write_only_one_wandb_run(run: RunDir, monkeypat
     monkeypatch.setenv("WANDB_MODE", "offline")
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)
-    with open_exporters(run, "", print) as first, open_exporters(run, "", print) as second:
+    with open_exporters(run, "") as first, open_exporters(run, "") as second:
         for send in (first, second):
             send(watcher.state, [])
 

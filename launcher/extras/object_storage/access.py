@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import queue
 import re
 import secrets
@@ -12,6 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from launcher.common.errors import KitError, UsageError
+from launcher.common.logs import ignore_errors
+from launcher.common.redaction import redact_secrets
 from launcher.extras.object_storage import OnProgress, transfer
 from launcher.extras.object_storage.remote_folder import RemoteFolder
 
@@ -21,10 +21,6 @@ REQUEST_TIMEOUT_SECONDS = 60.0
 TRANSFER_IDLE_TIMEOUT_SECONDS = 600.0
 #: Name of the object that is written to test access to a bucket.
 PROBE_OBJECT = ".launcher-trial"
-#: Environment variables whose values are redacted from errors. Values shorter than `MIN_SECRET_CHARS` are not redacted,
-#: because they may be ordinary words.
-SECRET_NAME_PATTERN = re.compile(r"(?i)(secret|token|password|credential|_key)")
-MIN_SECRET_CHARS = 6
 #: Storage client errors are truncated to this length.
 MAX_ERROR_CHARS = 300
 
@@ -109,7 +105,7 @@ def _write_and_verify(folder: RemoteFolder, name: str) -> None:
     folder.write(name, content)
     if folder.read(name) != content:
         raise OSError("the test object that was read back differs from what was written")
-    with contextlib.suppress(Exception):  # Write permission does not imply delete permission.
+    with ignore_errors(Exception):  # Write permission does not imply delete permission.
         folder.remove(name)
 
 
@@ -156,9 +152,4 @@ def format_storage_error(error: Exception) -> str:
     boto3_format = r"An error occurred \((.+?)\) when calling [^:(]*(?:\(reached max retries: \d+\))?: (.+)"
     if response := response or re.match(boto3_format, text):
         text = f"{response[2]} ({response[1]})"
-    for name, value in os.environ.items():
-        if SECRET_NAME_PATTERN.search(name) and len(value) >= MIN_SECRET_CHARS:
-            text = text.replace(value, "…")
-    return re.sub(r"(?i)((?:signature|credential|token|secret|password)[\w-]*[=:]\s*)[^\s&]+", r"\1…", text)[
-        :MAX_ERROR_CHARS
-    ]
+    return redact_secrets(text)[:MAX_ERROR_CHARS]

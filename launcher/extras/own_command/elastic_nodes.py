@@ -17,7 +17,7 @@ from dataclasses import replace
 from launcher.common.errors import KitError
 from launcher.common.events import launcher_log
 from launcher.common.events.event_types import GrowEvent, RecordEvent
-from launcher.common.events.launcher_log import log_error, log_line
+from launcher.common.logs import logger
 from launcher.common.protocol.exit_causes import Next
 from launcher.extras.own_command.saves import saved_checkpoints
 from launcher.node.task_context import TaskContext
@@ -81,13 +81,15 @@ def grow_when_nodes_free(context: TaskContext, attempt: int, record_event: Recor
         try:
             free = free_nodes(context)
             if free and context.slurm.is_private("jobs"):
-                log_line(f"not growing to {', '.join(free)}: a job hidden by PrivateData=jobs could take all the nodes")
+                logger.info(
+                    f"not growing to {', '.join(free)}: a job hidden by PrivateData=jobs could take all the nodes"
+                )
                 return
         except KitError as error:
-            log_error(f"could not check for free nodes: {error}")
+            logger.warning(f"could not check for free nodes: {error}")
             continue
         if free:
-            log_line(f"restarting the command on more nodes: found {', '.join(free)} free")
+            logger.info(f"restarting the command on more nodes: found {', '.join(free)} free")
             record_event(GrowEvent(nodes=free))
             os.kill(os.getpid(), signal.SIGUSR1)
             return

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from types import FrameType
 
-from launcher.common.events.launcher_log import log_error
+from launcher.common.logs import logger
 from launcher.common.parent import COMMAND_SIGNALS
 from launcher.common.protocol.exit_causes import CANCELLED_REASON, TIME_IS_UP
 from launcher.common.system import wait_until
@@ -169,7 +169,7 @@ def _check_node(context: TaskContext) -> str:
     failures = load_failures(context.run.lease_dir(0))
     last_failed_here = bool(failures) and failures[-1].host == context.nodes[0]
     if builtin_problem and not last_failed_here:
-        log_error(f"warning: {builtin_problem}; starting the command anyway")
+        logger.warning(f"warning: {builtin_problem}; starting the command anyway")
         return site_problem
     return site_problem or builtin_problem
 
@@ -191,7 +191,7 @@ class JobScriptRequeuer:
         if not requeue_delay_suffices:
             time.sleep(request.backoff_seconds)
         if not self.is_possible:
-            log_error("restarting the command in place: cannot move to another node without `#SBATCH --requeue`")
+            logger.warning("restarting the command in place: cannot move to another node without `#SBATCH --requeue`")
             return Restart()
 
         script_pid = os.getppid()

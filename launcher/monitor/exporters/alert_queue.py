@@ -22,6 +22,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 from launcher.common.locks import acquire_lock
+from launcher.common.logs import ignore_errors
 from launcher.monitor.exporters.event_commands import run_alert_command
 
 #: Pause between the exit of one command (or `SLOW_COMMAND_SECONDS` after its start) and the start of the next.
@@ -54,7 +55,7 @@ def send_all(
     def run(variables: Mapping[str, str]) -> Result:
         """Run the command for one alert, copy its output to stdout, and return ``(exit code, output)``."""
         exit_code, output = run_alert_command(command, variables, timeout)
-        with contextlib.suppress(OSError):  # The disk may be full.
+        with ignore_errors(OSError):  # The disk may be full.
             os.write(sys.stdout.fileno(), output.encode(errors="replace"))
         return exit_code, output
 
@@ -82,13 +83,13 @@ def main() -> None:
     lock_path = Path(request["lock"])  # Its modification time records when the previous batch ended.
     with ThreadPoolExecutor(len(request["alerts"])) as pool:
         with contextlib.ExitStack() as stack:
-            with contextlib.suppress(OSError):  # Send the alerts even if the lock file cannot be created.
+            with ignore_errors(OSError):  # Send the alerts even if the lock file cannot be created.
                 is_first = not lock_path.exists()
                 stack.enter_context(acquire_lock(lock_path, LOCK_TIMEOUT_SECONDS) or contextlib.nullcontext())
                 idle = time.time() - lock_path.stat().st_mtime
                 time.sleep(0 if is_first else min(max(INTERVAL_SECONDS - idle, 0), INTERVAL_SECONDS))
             attempts = send_all(request["command"], request["alerts"], request["timeout"], pool)
-            with contextlib.suppress(OSError):
+            with ignore_errors(OSError):
                 os.utime(lock_path, (time.time(), time.time()))
         exit_codes = [attempt.result()[0] for attempt in attempts]
     sys.exit(next((code if code > 0 else 128 - code for code in exit_codes if code), 0))

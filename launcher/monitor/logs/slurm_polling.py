@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from launcher.common.events.event_types import (
     TaskStoppedEvent,
 )
 from launcher.common.files import probe_disk_full
+from launcher.common.logs import ignore_errors
 from launcher.common.protocol.exit_causes import Cause
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
@@ -50,12 +50,12 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
     except (KitError, OSError) as error:  # OSError means that the run directory is unavailable.
         status = ClusterStatus(problem=str(error))
 
-    with contextlib.suppress(OSError):  # The monitor reports an unreadable run directory through its logs.
+    with ignore_errors(OSError):  # The monitor reports an unreadable run directory through its logs.
         # List the saves first, so that a save that completes in between appears in at least one list.
         status = status._replace(saving_steps=saves_in_progress(run.checkpoints))
         status = status._replace(checkpoint_steps=[step for step, _ in list_checkpoints(run.checkpoints)])
     if any(is_waiting_for_maintenance(job.reason) or (job.reservation and not job.is_active) for job in status.jobs):
-        with contextlib.suppress(KitError):  # The findings then give advice without the times.
+        with ignore_errors(KitError):  # The findings then give advice without the times.
             status = status._replace(reservations=node_client.reservations())
 
     may_run = bool(status.problem) or any(job.is_active for job in status.jobs)
@@ -77,7 +77,7 @@ def _with_lighthouse_status(status: ClusterStatus, run: RunDir) -> ClusterStatus
 
     The address is looked up each time, in case the lighthouse has moved.
     """
-    with contextlib.suppress(KitError, OSError):
+    with ignore_errors(KitError, OSError):
         manifest = run.manifest()
         if not manifest.uses_torchft:
             return status

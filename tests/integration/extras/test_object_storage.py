@@ -298,13 +298,14 @@ def test_storage_check_tolerates_slow_write_unless_it_exceeds_idle_timeout(bucke
         access.run_with_timeout(f"s3://{BUCKET_NAME}/llama", access.probe_access, idle_timeout=1.0)
 
 
-def test_hanging_checkpoint_upload_times_out(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_checkpoint_upload_times_out(
+    logged_lines: list[str], bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(copier, "TRANSFER_IDLE_TIMEOUT_SECONDS", 0.3)
     bucket.write_delay = 1.0
     save(run, 5)
-    messages: list[str] = []
-    assert not CheckpointUploader(run, ADDRESS, messages.append).run()
-    assert messages == ["could not upload step 5: no response for 0.3 s"]
+    assert not CheckpointUploader(run, ADDRESS).run()
+    assert logged_lines == ["could not upload step 5: no response for 0.3 s"]
 
 
 def test_upload_fails_on_expired_token_and_next_try_uses_credentials_file(

@@ -263,7 +263,7 @@ class Lighthouse:
     """The supervisor's parts around a real server, whose own timeouts are too long to ever form a quorum."""
 
     def __init__(self) -> None:
-        self.output = ServerOutputReader(print, 3600.0)
+        self.output = ServerOutputReader(3600.0)
         flags = ["--heartbeat_timeout_ms=3600000", "--join_timeout_ms=3600000", "--stand_ins"]
         argv, env = [sys.executable, server.__file__, *flags], {"RUST_LOG": "info", "TZ": "UTC"}
         self.process: subprocess.Popen[bytes] = start_detached(argv, self.output.write_fd, env, self.output.stand_in_fd)

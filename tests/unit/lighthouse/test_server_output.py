@@ -8,6 +8,7 @@ import pytest
 
 from launcher.common.system import wait_until
 from launcher.lighthouse.server_output import ServerOutputReader
+from tests.support.logged_lines import collect_lines
 from tests.support.recorded_logs import unpack_recording
 
 LISTENING = b"\n2026-11-20T15:00:00.000 [INFO] [torchft::lighthouse] - Lighthouse listening on: http://h:9\n"
@@ -16,11 +17,11 @@ ERROR = b"2026-11-20T15:00:01.000 [ERROR] [torchft::lighthouse] - failed to send
 
 def read_output(*parts: bytes) -> tuple[ServerOutputReader, list[str]]:
     """Feed ``parts`` and a final error line to a reader, and return the reader and the lines that it logged."""
-    lines: list[str] = []
-    reader = ServerOutputReader(lines.append)
-    for part in (*parts, ERROR):
-        os.write(reader.write_fd, part)
-    assert wait_until(lambda: lines[-1:] == [ERROR.decode().strip()], 10.0)
+    reader = ServerOutputReader()
+    with collect_lines() as lines:
+        for part in (*parts, ERROR):
+            os.write(reader.write_fd, part)
+        assert wait_until(lambda: lines[-1:] == [ERROR.decode().strip()], 10.0)
     return reader, lines
 
 

@@ -32,9 +32,9 @@ def folder(tmp_path: Path) -> LighthouseDir:
     return LighthouseDir(Outputs(tmp_path).lighthouses / "h-1")
 
 
-def make_supervisor(folder: LighthouseDir, echo: Callable[[str], None], **kwargs: Any) -> Supervisor:
+def make_supervisor(folder: LighthouseDir, **kwargs: Any) -> Supervisor:
     outputs = Outputs(folder.path.parent.parent.parent)
-    return Supervisor(folder, outputs, host="h", port=1, heartbeat_ms=1, echo=echo, **kwargs)
+    return Supervisor(folder, outputs, host="h", port=1, heartbeat_ms=1, **kwargs)
 
 
 def poll_until(poll: Callable[[], None], condition: Callable[[], bool]) -> bool:
@@ -64,7 +64,7 @@ def test_lighthouse_bind_error_is_reported_as_port_taken_only_if_port_is_in_use(
     monkeypatch.setattr(supervisor, "listen_address", lambda host: "127.0.0.1")
     monkeypatch.setattr(supervisor, "describe_port_holder", lambda port: "")
     with pytest.raises(UsageError, match=message):
-        make_supervisor(folder, print)._start_relay()
+        make_supervisor(folder)._start_relay()
 
 
 def test_supervisor_kills_unresponsive_lighthouse_server(
@@ -72,7 +72,7 @@ def test_supervisor_kills_unresponsive_lighthouse_server(
 ) -> None:
     monkeypatch.setattr(supervisor, "STATE_POLL_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(supervisor, "UNRESPONSIVE_TIMEOUT_SECONDS", 0.5)
-    lighthouse = make_supervisor(folder, print)
+    lighthouse = make_supervisor(folder)
     with socket.create_server(("127.0.0.1", 0)) as silent, subprocess.Popen(["sleep", "60"]) as server:
         silent.settimeout(0)
         monkeypatch.setattr(supervisor, "RESPONSE_TIMEOUT_SECONDS", 0.1)
@@ -116,23 +116,25 @@ def test_guardian_exit_code_3_marks_run_as_over_and_delays_guardian_restart(tmp_
 # -- the run that is served ------------------------------------------------------------------
 
 
-def test_per_run_lighthouse_stops_when_its_run_ends(folder: LighthouseDir, fake_run: FakeRun) -> None:
-    messages: list[str] = []
-    lighthouse = make_supervisor(folder, messages.append, with_run=True, guardian=["true"])
+def test_per_run_lighthouse_stops_when_its_run_ends(
+    logged_lines: list[str], folder: LighthouseDir, fake_run: FakeRun
+) -> None:
+    lighthouse = make_supervisor(folder, with_run=True, guardian=["true"])
     folder.claim(7, "hsdp", Slurm(fake_run))
     assert poll_until(lighthouse.poll, lambda: lighthouse.should_stop)
-    assert messages == ["run tft-7 is over"]
+    assert logged_lines == ["run tft-7 is over"]
 
 
-def test_per_run_lighthouse_stops_if_never_claimed(folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    messages: list[str] = []
-    lighthouse = make_supervisor(folder, messages.append, with_run=True)
+def test_per_run_lighthouse_stops_if_never_claimed(
+    logged_lines: list[str], folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lighthouse = make_supervisor(folder, with_run=True)
     lighthouse.poll()
     assert not lighthouse.should_stop
 
     monkeypatch.setattr(supervisor, "UNCLAIMED_TIMEOUT_SECONDS", 0.0)
     lighthouse.poll()
-    assert (lighthouse.should_stop, messages) == (True, ["no run claimed this lighthouse"])
+    assert (lighthouse.should_stop, logged_lines) == (True, ["no run claimed this lighthouse"])
 
 
 @pytest.mark.parametrize(
@@ -141,17 +143,16 @@ def test_per_run_lighthouse_stops_if_never_claimed(folder: LighthouseDir, monkey
 def test_lighthouse_join_timeout_depends_on_whether_claiming_run_uses_hsdp_or_diloco(
     folder: LighthouseDir, fake_run: FakeRun, method: str, join_ms: int
 ) -> None:
-    lighthouse = make_supervisor(folder, print)
+    lighthouse = make_supervisor(folder)
     folder.claim(7, method, Slurm(fake_run))
     lighthouse.poll()
     assert lighthouse.join_timeout_ms == join_ms
 
 
 def test_reused_lighthouse_writes_no_events_of_previous_run_to_new_run(
-    folder: LighthouseDir, fake_run: FakeRun
+    logged_lines: list[str], folder: LighthouseDir, fake_run: FakeRun
 ) -> None:
-    messages: list[str] = []
-    lighthouse = make_supervisor(folder, messages.append)
+    lighthouse = make_supervisor(folder)
     outputs = Outputs(folder.path.parent.parent.parent)
     fake_run.on("squeue")
     for run in (7, 8):
@@ -161,7 +162,7 @@ def test_reused_lighthouse_writes_no_events_of_previous_run_to_new_run(
     lighthouse.poll()
     log = (unpack_recording("kill-replica") / "lighthouse.log").read_bytes()
     os.write(lighthouse.server_output.write_fd, log + b"the end\n")
-    assert wait_until(lambda: "the end" in messages, 10.0)
+    assert wait_until(lambda: "the end" in logged_lines, 10.0)
 
     folder.claim(8, "hsdp", Slurm(fake_run))
     lighthouse.poll()
@@ -175,15 +176,16 @@ def test_reused_lighthouse_writes_no_events_of_previous_run_to_new_run(
     )
 
 
-def test_lighthouse_supervisor_logs_repeated_disk_error_once_without_raising(folder: LighthouseDir) -> None:
+def test_lighthouse_supervisor_logs_repeated_disk_error_once_without_raising(
+    logged_lines: list[str], folder: LighthouseDir
+) -> None:
     def write() -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    messages: list[str] = []
-    lighthouse = make_supervisor(folder, messages.append)
+    lighthouse = make_supervisor(folder)
     for _ in range(2):
         lighthouse.run_logging_disk_errors(write)
-    assert len(messages) == 1, "the error must be logged only once"
+    assert len(logged_lines) == 1, "the error must be logged only once"
 
 
 @pytest.mark.parametrize(
@@ -195,7 +197,7 @@ def test_lighthouse_supervisor_logs_repeated_disk_error_once_without_raising(fol
     ],
 )
 def test_lighthouse_allows_anonymous_clients_only_while_unclaimed_or_claimed_by_run_without_secret(
-    folder: LighthouseDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
+    logged_lines: list[str], folder: LighthouseDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
     run_json: dict[str, Any] | None, allows_anonymous: bool,
 ) -> None:  # fmt: skip
     access_changes: list[bool] = []
@@ -208,8 +210,7 @@ def test_lighthouse_allows_anonymous_clients_only_while_unclaimed_or_claimed_by_
             return ("10.0.0.9",)
 
     monkeypatch.setattr(supervisor, "Relay", Relay)
-    messages: list[str] = []
-    lighthouse = make_supervisor(folder, messages.append)
+    lighthouse = make_supervisor(folder)
     lighthouse._start_relay()
     lighthouse.poll()
     folder.claim(7, "hsdp", Slurm(fake_run))
@@ -218,4 +219,4 @@ def test_lighthouse_allows_anonymous_clients_only_while_unclaimed_or_claimed_by_
         run.create(Manifest(run="tft-7", array_job_id=7, group_size=2, ranks_per_group=1, config="", **run_json))
     lighthouse.poll()
     assert access_changes == [True, allows_anonymous]
-    assert messages == ["10.0.0.9 was rejected: it did not authenticate with this lighthouse's secret"], "once"
+    assert logged_lines == ["10.0.0.9 was rejected: it did not authenticate with this lighthouse's secret"], "once"

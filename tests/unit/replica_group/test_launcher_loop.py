@@ -353,7 +353,9 @@ def test_repeated_error_before_first_step_gives_up_group_and_suggests_gloo(
     stderr = capsys.readouterr().err
     assert "exited with code 1: ImportError: nope; full output: 0.log\n" in stderr
     assert "is given up (4 failures" in stderr
-    assert stderr.splitlines()[-1].endswith("add ` -- --fault_tolerance.process_group=gloo` to the `submit` command")
+    assert stderr.splitlines()[-1].endswith(
+        "add ` -- --fault_tolerance.process_group=gloo` to the `submit` or `sbatch` command"
+    )
 
 
 def test_environment_error_gives_up_group_after_one_attempt_without_suggesting_gloo(

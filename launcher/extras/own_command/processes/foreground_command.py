@@ -14,7 +14,7 @@ from pathlib import Path
 
 from launcher.common import parent
 from launcher.common.errors import KitError
-from launcher.common.events.launcher_log import log_error
+from launcher.common.logs import logger
 from launcher.extras.own_command.parsing.script_copy import with_script_copy
 from launcher.extras.own_command.parsing.shell_script import SHELLS
 from launcher.extras.own_command.processes.command_process import CommandProcess
@@ -154,7 +154,9 @@ class ForegroundCommand(CommandProcess):
             slurm.terminate_steps(steps)
             ranks &= {*names}  # The others are tasks of the steps.
         except KitError as error:  # The job may be ending, in which case Slurm has signaled its steps.
-            log_error(f"could not send SIGTERM to the command's job steps, so only local ranks receive it: {error}")
+            logger.warning(
+                f"could not send SIGTERM to the command's job steps, so only local ranks receive it: {error}"
+            )
         for pid in ranks:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)

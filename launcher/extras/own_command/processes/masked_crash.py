@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from launcher.common.events.launcher_log import log_error
+from launcher.common.logs import logger
 from launcher.common.protocol.exit_causes import ExitInfo
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.hangs.rank_stacks import read_log_tail
@@ -42,7 +42,7 @@ def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failu
     for message, t, ending in _crashes(ranks_dir):
         reason = f"Python crashed, although the command exited with 0: {message}"
         if has_ranks or time.time() - t > AFTERMATH_SECONDS or any(map(CHECKED_PYTHON.match, lines)):
-            log_error(f"warning: {reason}")
+            logger.warning(f"warning: {reason}")
             return None
         return Failure(reason=reason, ending=ending, t=t, output=str(ranks_dir / "0.log"))
     return None

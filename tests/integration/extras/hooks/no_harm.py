@@ -1632,8 +1632,7 @@ if __name__ == "__main__":
     from launcher.extras.own_command.saves import interrupted_save, saved_checkpoints
     from launcher.run.directory import RunDir
 
-    for module in (saved_checkpoints, interrupted_save):
-        module.log_line = module.log_error = lambda text: None  # type: ignore[attr-defined]
+    interrupted_save.logger.disabled = True
     saved_checkpoints.time = CLOCK  # type: ignore[attr-defined]
     SITE = load_sitecustomize()
     gc.freeze()  # Otherwise, each fork copies the pages of all objects.
