@@ -6,13 +6,12 @@ The results go to ``benchmarks/results/README.md``. Requires root and an idle ma
 import argparse
 import subprocess
 import sys
-from pathlib import Path
 
-BENCHMARKS = ("step_cost.py", "step_messages.py", "large_heal.py", "goodput.py")
+BENCHMARKS = ("step_cost", "step_messages", "large_heal", "goodput")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("machine", help="description of this machine for the results page")
 machine = parser.parse_args().machine
-for script in BENCHMARKS:
-    argv = [sys.executable, str(Path(__file__).with_name(script)), f"--keep={machine}"]
+for name in BENCHMARKS:
+    argv = [sys.executable, "-m", f"benchmarks.{name}", f"--keep={machine}"]
     subprocess.run(argv, check=True, timeout=3 * 3600)

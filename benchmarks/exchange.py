@@ -1,7 +1,7 @@
 """Measure how long replica groups take to sum gradients, relative to the minimum that their links allow.
 
-    python benchmarks/exchange.py [--megabits 200] [--groups 2 4 8] [--keep MACHINE]
-    python benchmarks/exchange.py --megabits 0 --groups 2
+    python -m benchmarks.exchange [--megabits 200] [--groups 2 4 8] [--keep MACHINE]
+    python -m benchmarks.exchange --megabits 0 --groups 2
 
 Each group is a process with a rate-limited link. The groups sum 64 MB, alternating between the trainer's method (8
 micro-batches per step) and gloo's float32 all-reduce. With ``--megabits 0``, the benchmark reports the throughput of
@@ -13,16 +13,12 @@ from __future__ import annotations
 import argparse
 import json
 import multiprocessing
-import sys
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from multiprocessing.connection import Connection
-from pathlib import Path
 from statistics import median
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import torch
 from torch.distributed import AllreduceOptions, TCPStore

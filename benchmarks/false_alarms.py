@@ -1,6 +1,6 @@
 """Count false alarms while training on overloaded CPUs.
 
-    python benchmarks/false_alarms.py [--minutes 30] [--burners-per-core 2] [--changing] [--keep MACHINE]
+    python -m benchmarks.false_alarms [--minutes 30] [--burners-per-core 2] [--changing] [--keep MACHINE]
 
 Two replica groups train in a sandbox with the default timeouts while other processes oversubscribe every core. No
 failure is injected, so each of these is a false alarm: a group left out of a quorum, a drop-out, a failed commit, a
@@ -18,9 +18,6 @@ import random
 import subprocess
 import sys
 import time
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.support.arena import Arena, Training
 from benchmarks.support.results import keep

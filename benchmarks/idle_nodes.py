@@ -1,6 +1,6 @@
 """Measure how much a run gains from idle nodes, and how long other jobs wait for those nodes.
 
-    python benchmarks/idle_nodes.py [--minutes 3] [--seed 1] [--keep MACHINE]
+    python -m benchmarks.idle_nodes [--minutes 3] [--seed 1] [--keep MACHINE]
 
 A run trains in a four-node sandbox, first with one replica group and then with up to three more on idle nodes. In both
 cases, other jobs that need one to three nodes arrive at the same random times. The weights of the two runs must match
@@ -14,10 +14,7 @@ import random
 import sys
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.support.arena import REPOSITORY, Arena, Training, wait_for
 from benchmarks.support.results import keep

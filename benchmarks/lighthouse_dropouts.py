@@ -1,6 +1,6 @@
 """Check whether live replica groups drop out of the quorum because a large quorum delays their heartbeats.
 
-    python benchmarks/lighthouse_dropouts.py [--groups 128 256 512] [--heartbeat-ms 1500]
+    python -m benchmarks.lighthouse_dropouts [--groups 128 256 512] [--heartbeat-ms 1500]
 
 The lighthouse and its proxy are real, and one process simulates all groups (`lighthouse_traffic.py`). The simulator
 shares the machine, so a result counts only if its own heartbeats were late by much less than the timeout.
@@ -19,8 +19,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.support.lighthouse_traffic import GroupSimulator
 

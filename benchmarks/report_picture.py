@@ -5,7 +5,7 @@ Rerun this when the report changes, and check the images. In a sandbox with thre
     export TFT_MIN_STEP_SECONDS=1    # keeps the step time independent of the machine's load
     launcher submit configs/debug-cpu.toml --replicas 3 --ranks-per-node 1 -- --training.steps 70
     launcher drill node-down --yes    # after step 20
-    python benchmarks/report_picture.py outputs/torchft/tft-12    # after the last step
+    python -m benchmarks.report_picture outputs/torchft/tft-12    # after the last step
 """
 
 from __future__ import annotations
@@ -17,8 +17,6 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from launcher.extras import report
 from launcher.run.directory import RunDir
@@ -43,7 +41,7 @@ BROWSER_FLAGS = (
 
 def main() -> None:
     if len(sys.argv) != 2:
-        sys.exit("usage: python benchmarks/report_picture.py RUN_FOLDER")
+        sys.exit("usage: python -m benchmarks.report_picture RUN_FOLDER")
     browser = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
     if browser is None:
         sys.exit("there is no chromium on the PATH: install it")

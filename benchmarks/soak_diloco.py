@@ -1,6 +1,6 @@
 """Check that DiLoCo keeps its progress through failures, time limits and lighthouse outages.
 
-    python benchmarks/soak_diloco.py [--count 20] [--seed 1] [--keep MACHINE]
+    python -m benchmarks.soak_diloco [--count 20] [--seed 1] [--keep MACHINE]
 
 The setup is that of ``soak.py``. DiLoCo's weights depend on which groups took part, so no run without failures can
 serve as a reference. Requires root.
@@ -11,9 +11,6 @@ from __future__ import annotations
 import argparse
 import sys
 from collections import Counter
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks import soak
 from benchmarks.support.arena import Arena

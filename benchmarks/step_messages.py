@@ -1,6 +1,6 @@
 """Measure the two small sums of each step, as the trainer's recursive doubling and as gloo's ring all-reduce.
 
-    python benchmarks/step_messages.py [--milliseconds 2] [--processes 2 8 32] [--keep MACHINE]
+    python -m benchmarks.step_messages [--milliseconds 2] [--processes 2 8 32] [--keep MACHINE]
 
 Each process has its own network namespace. The methods alternate, with and without an injected latency. Requires root;
 takes about two minutes.
@@ -19,11 +19,8 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from pathlib import Path
 from statistics import mean, median
 from typing import TypedDict
-
-sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import torch
 import torch.distributed as dist
