@@ -36,7 +36,8 @@ ELEMENTS = 16 << 20
 GROUPS = [2, 4, 8]
 MICRO_BATCHES = 8
 #: The number of measured sums per method, and the timeout for each.
-ROUNDS, TIMEOUT = 3, timedelta(seconds=60)
+ROUNDS = 3
+TIMEOUT = timedelta(seconds=60)
 ALL_REDUCE = "float32 all-reduce"
 
 

@@ -23,7 +23,8 @@ from pathlib import Path
 from benchmarks.support.lighthouse_traffic import GroupSimulator
 
 #: How long the groups wait for one quorum, and the pause before the next request.
-QUORUM_TIMEOUT_SECONDS, PAUSE_SECONDS = 10.0, 0.5
+QUORUM_TIMEOUT_SECONDS = 10.0
+PAUSE_SECONDS = 0.5
 #: A long timeout keeps an overloaded simulator from losing groups.
 JOIN_TIMEOUT_MS = 120_000
 START_TIMEOUT_SECONDS = 60.0

@@ -24,7 +24,9 @@ from launcher.run.directory import RunDir
 REPOSITORY = Path(__file__).parent.parent
 RESULTS = REPOSITORY / "benchmarks" / "results"
 #: The width and heights in pixels. Each screenshot ends below the charts of the replica groups.
-WIDTH, REPORT_HEIGHT, TIMELINE_HEIGHT = 1100, 1515, 700
+WIDTH = 1100
+REPORT_HEIGHT = 1515
+TIMELINE_HEIGHT = 700
 #: The headings of the sections that the README shows.
 TIMELINE_SECTIONS = ("Loss by step", "Replica groups")
 BROWSER_FLAGS = (

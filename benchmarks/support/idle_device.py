@@ -50,7 +50,8 @@ class IdleDevice:
     def micro_batch(self) -> Iterator[None]:
         """Publish the idle time since the previous micro-batch, and keep the device busy until the host waits."""
         self.enqueue(math.inf)
-        self.idle_before_latest_micro_batch, self._idle = self._idle, 0.0
+        self.idle_before_latest_micro_batch = self._idle
+        self._idle = 0.0
         yield
 
     @contextlib.contextmanager

@@ -16,8 +16,14 @@ from dataclasses import dataclass, field
 
 HEARTBEAT_SECONDS = 0.1
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_DATA, _HEADERS, _SETTINGS, _PING, _GOAWAY = 0, 1, 4, 6, 7
-_END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
+_DATA = 0
+_HEADERS = 1
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_END_STREAM = 1
+_END_HEADERS = 4
+_ACK = 1
 #: The maximum window, so that flow control does not affect the measurement.
 _WINDOW = 2**31 - 1
 #: A reconfigure handle of typical length. A manager sends one for each rank.
@@ -85,7 +91,8 @@ class Group:
 
     def send(self, path: bytes, message: bytes, more: bytes = b"") -> int:
         """Send one request, and return its stream ID."""
-        stream, self.stream = self.stream, self.stream + 2
+        stream = self.stream
+        self.stream += 2
         before, after = _FIRST if stream == 1 else _INDEXED
         headers = _COMMON + before + path + after + more
         body = b"\0" + struct.pack(">I", len(message)) + message
@@ -112,7 +119,8 @@ class GroupSimulator:
         """Connect all groups to ``address``."""
         self._poll = select.epoll()
         self._groups: dict[int, Group] = {}
-        self._heartbeat, self._quorum = _path("Heartbeat"), _path("Quorum")
+        self._heartbeat = _path("Heartbeat")
+        self._quorum = _path("Quorum")
         self._timeout = _literal("grpc-timeout", "60000000u")
         self.max_delay = 0.0
         """The longest delay of a heartbeat, in seconds."""
@@ -203,7 +211,8 @@ class GroupSimulator:
             self._poll.modify(group.sock, select.EPOLLIN | select.EPOLLOUT)
 
     def _flush(self, group: Group) -> None:
-        unsent, group.unsent = bytes(group.unsent), bytearray()
+        unsent = bytes(group.unsent)
+        group.unsent = bytearray()
         group.push(unsent)
         if not group.unsent:
             self._poll.modify(group.sock, select.EPOLLIN)
@@ -233,7 +242,8 @@ class GroupSimulator:
         at = 0
         while len(buffer) - at >= 9:
             size = int.from_bytes(buffer[at : at + 3], "big")
-            kind, flags = buffer[at + 3], buffer[at + 4]
+            kind = buffer[at + 3]
+            flags = buffer[at + 4]
             stream = int.from_bytes(buffer[at + 5 : at + 9], "big")
             end = at + 9 + size
 

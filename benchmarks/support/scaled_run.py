@@ -25,7 +25,8 @@ STALL_SECONDS = 10
 ABSENCE_MINUTES = 5
 REBOOT_MINUTES = 2
 #: The failure-free steps that are timed, after those in which the machine is still busy with the startup.
-TIMED_STEPS, UNTIMED_STEPS = 5, 3
+TIMED_STEPS = 5
+UNTIMED_STEPS = 3
 #: A system has recovered once all ranks have trained this many full steps in a row.
 RECOVERED_STEPS = 2
 RECOVERY_TIMEOUT_SECONDS = 600

@@ -106,7 +106,9 @@ def run_torchtitan(name: str) -> None:
             wanted = job_config.training
             path = data_path(wanted.dataset, wanted.dataset_path)
             self._samples = TokenDataset(path, wanted.seq_len, job_config.debug.seed)
-            self._rows, self._rank, self._ranks = wanted.local_batch_size, dp_rank, dp_world_size
+            self._rows = wanted.local_batch_size
+            self._rank = dp_rank
+            self._ranks = dp_world_size
 
         def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
             number = self._rank
