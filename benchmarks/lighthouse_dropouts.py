@@ -22,8 +22,9 @@ from pathlib import Path
 
 from benchmarks.support.lighthouse_traffic import GroupSimulator
 
-#: How long the groups wait for one quorum, and the pause before the next request.
+#: How long the groups wait for one quorum.
 QUORUM_TIMEOUT_SECONDS = 10.0
+#: The pause before the next quorum request.
 PAUSE_SECONDS = 0.5
 #: A long timeout keeps an overloaded simulator from losing groups.
 JOIN_TIMEOUT_MS = 120_000

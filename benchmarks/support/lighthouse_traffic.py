@@ -16,11 +16,13 @@ from dataclasses import dataclass, field
 
 HEARTBEAT_SECONDS = 0.1
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+# HTTP/2 frame types.
 _DATA = 0
 _HEADERS = 1
 _SETTINGS = 4
 _PING = 6
 _GOAWAY = 7
+# HTTP/2 frame flags.
 _END_STREAM = 1
 _END_HEADERS = 4
 _ACK = 1

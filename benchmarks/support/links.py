@@ -30,10 +30,6 @@ class Host:
     name: str
     address: str
 
-    def command(self, *argv: str) -> list[str]:
-        """Return the command line that runs ``argv`` on this host."""
-        return ["nsenter", f"--net=/run/netns/{self.name}", *argv]
-
     def enter(self) -> None:
         """Move this process to the host."""
         with open(f"/run/netns/{self.name}") as namespace:

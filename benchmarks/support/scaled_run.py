@@ -24,8 +24,9 @@ STALL_SECONDS = 10
 #: The cost model assumes that a new job needs this long for its first step.
 ABSENCE_MINUTES = 5
 REBOOT_MINUTES = 2
-#: The failure-free steps that are timed, after those in which the machine is still busy with the startup.
+#: The failure-free steps that are timed.
 TIMED_STEPS = 5
+#: The first steps, in which the machine is still busy with the startup.
 UNTIMED_STEPS = 3
 #: A system has recovered once all ranks have trained this many full steps in a row.
 RECOVERED_STEPS = 2
