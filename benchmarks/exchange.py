@@ -35,8 +35,9 @@ from launcher.train.exchange.gloo import WatchedGlooGroup
 ELEMENTS = 16 << 20
 GROUPS = [2, 4, 8]
 MICRO_BATCHES = 8
-#: The number of measured sums per method, and the timeout for each.
+#: The number of measured sums per method.
 ROUNDS = 3
+#: The timeout of each sum.
 TIMEOUT = timedelta(seconds=60)
 ALL_REDUCE = "float32 all-reduce"
 
@@ -169,15 +170,9 @@ def main() -> None:
     rows = [f"| replica groups | {' | '.join(names)} |", f"|---|{'---|' * len(names)}"]
     for groups, ratios in results.items():
         rows.append(f"| {groups} | {' | '.join(f'{ratios[name]:.2f}' for name in names)} |")
-    text = (
-        f"Time to sum 64 MB over {options.megabits} Mbit/s links, as a multiple of the theoretical minimum for an "
-        f"all-reduce. Each value is the median of {ROUNDS} sums for the slowest group. TCP headers account for 0.05."
-        " If a group's micro-batches span several subtrees of the summation tree (as with 3 groups), it sends "
-        "several partial sums. This benchmark sends them together; in training, all but the last overlap with "
-        "computation.\n\n" + "\n".join(rows)
-    )
-    print(text)
-    keep("exchange", options.keep, {"megabits": options.megabits, "ratios": results}, text)
+    table = "\n".join(rows)
+    print(table)
+    keep("exchange", options.keep, {"megabits": options.megabits, "ratios": results}, {"table": table})
 
 
 if __name__ == "__main__":

@@ -25,9 +25,6 @@ from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
 #: The mean interval between changes of the load.
 LOAD_CHANGE_SECONDS = 60.0
-METHOD = """\
-Two replica groups with two ranks each train in the sandbox with the default 1.5 s heartbeat timeout, while busy loops
-oversubscribe every core. A spare node is idle, so the guardian could replace a group. No failure is injected."""
 
 
 def train_under_load(training: Training, seconds: float, burners: int, seed: int | None) -> dict[str, float]:
@@ -110,9 +107,9 @@ def main() -> None:
         result = train_under_load(training, 60 * options.minutes, burners, 1 if options.changing else None)
 
     rows = ["| metric | value |", "|---|---|", *(f"| {k} | {v:g} |" for k, v in result.items())]
-    rows += ["", METHOD]
-    print("\n".join(rows))
-    keep("false_alarms", options.keep, result, "\n".join(rows))
+    table = "\n".join(rows)
+    print(table)
+    keep("false_alarms", options.keep, result, {"table": table})
 
     alarms = (
         "groups lost",

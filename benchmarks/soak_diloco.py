@@ -40,9 +40,6 @@ SETTINGS = {
 }
 #: The monitor counts the interval that was interrupted as one repeated sync.
 MAX_REPEATED_SYNCS = 1
-METHOD = f"""The groups of the [soak](#soak) train with DiLoCo, sync every {SYNC_STEPS} steps, and save only when they
-leave. A time limit is injected as Slurm's warning signal. All groups must have the same weights after each sync, and
-a rollback may repeat only the sync that was interrupted."""
 
 
 def main() -> None:
@@ -75,7 +72,7 @@ def main() -> None:
         f"problems: {'; '.join(problems) or 'none'}",
     ]
     print("\n".join(lines))
-    keep("soak_diloco", options.keep, data, "\n".join([METHOD, "", "```", *lines, "```"]))
+    keep("soak_diloco", options.keep, data, {"summary": "\n".join(["```", *lines, "```"])})
     sys.exit(0 if data["passed"] else 1)
 
 
