@@ -42,7 +42,7 @@ def runs_from_working_directory() -> bool:
     """Return True if this package is a clone in the working directory, which a new process would not find with -P."""
     with contextlib.suppress(OSError):  # The working directory was deleted.
         if os.path.samefile(PACKAGE_PARENT, os.curdir):
-            installed = PathFinder.find_spec("launcher", [*filter(None, sys.path[1:])])
+            installed = PathFinder.find_spec("launcher", list(filter(None, sys.path[1:])))
             origin = installed.origin if installed else None
             return not (origin and os.path.samefile(os.path.dirname(origin), f"{PACKAGE_PARENT}/launcher"))
     return False
@@ -51,7 +51,7 @@ def runs_from_working_directory() -> bool:
 @contextlib.contextmanager
 def safe_multiprocessing() -> Iterator[None]:
     """Make the ``multiprocessing`` processes that start in this context import the launcher as `module_argv` does."""
-    original_path, is_set = [*sys.path], bool(os.environ.get(SAFE_PATH_VARIABLE))
+    original_path, is_set = list(sys.path), bool(os.environ.get(SAFE_PATH_VARIABLE))
     if runs_from_working_directory():
         add_working_directory()  # A spawned process imports the launcher from this process's `sys.path`.
     elif not is_set:

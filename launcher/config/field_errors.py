@@ -98,7 +98,7 @@ def _iter_values(
 def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str:
     """Return an error for an unknown field, a non-table section or a mistyped non-default scalar, or else ""."""
     if field is None:
-        return unknown_field_message(name, [*field_names(config)])
+        return unknown_field_message(name, list(field_names(config)))
     if _is_section(field):
         return f"{name} must be a table, such as [{name}] with values below it"
 

@@ -217,7 +217,9 @@ def replica_group_failure_loss(scenario: Scenario) -> float:
 
 def _steps_per_second(scenario: Scenario, spares: int) -> float:
     """Return the mean number of full batches that replica groups train per second, including failures."""
-    nodes, assumed, step = scenario.nodes, scenario.assumed, scenario.step
+    nodes = scenario.nodes
+    assumed = scenario.assumed
+    step = scenario.step
     rate = assumed.failures_per_minute(nodes)
     start = assumed.broken * assumed.start + (1 - assumed.broken) * assumed.again
 

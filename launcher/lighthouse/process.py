@@ -132,7 +132,8 @@ def start_supervisor(
     error_type = UsageError if process.wait(STOP_TIMEOUT_SECONDS) == UsageError.exit_code else KitError
     if problem:
         raise KitError(problem)
-    detail = f" ({disk_error})" if (disk_error := probe_disk_full(folder.path)) else " and produced no output"
+    disk_error = probe_disk_full(folder.path)
+    detail = f" ({disk_error})" if disk_error else " and produced no output"
     raise error_type(output.removeprefix("error: ") or f"the lighthouse did not start{detail}")
 
 

@@ -20,7 +20,7 @@ CHECK_TIMEOUT_SECONDS = 60.0
 #: Optional site-specific check, relative to the repository root.
 NODE_CHECK_SCRIPT = Path("slurm/node-check.sh")
 #: InfiniBand devices that had an active port in an earlier check by this process.
-PORTS_SEEN_ACTIVE = set[str]()
+PORTS_SEEN_ACTIVE: set[str] = set()
 
 
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:

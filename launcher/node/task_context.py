@@ -42,7 +42,7 @@ class TaskContext:
         With ``--no-kill``, a task survives the loss of nodes, which may include the launcher's own node. If the query
         fails, the error is logged and the current nodes are assumed to remain.
         """
-        nodes = [*self.nodes]
+        nodes = list(self.nodes)
         if not self.survives_node_loss:
             return nodes
         try:

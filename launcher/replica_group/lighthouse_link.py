@@ -30,7 +30,7 @@ class LighthouseLink:
         self._folder = LighthouseDir.for_run(context.run, context.manifest)
         self._fallback_url = context.manifest.lighthouse
         self._outages = OutageHandler(context, send_alert, self._probe)
-        self._generations = weakref.WeakKeyDictionary[socket.socket, int]()
+        self._generations: weakref.WeakKeyDictionary[socket.socket, int] = weakref.WeakKeyDictionary()
         """The generation of the lighthouse at the other end of each connection."""
         self._lock = threading.Lock()
         """Protects `_generations`, because the relay connects from several threads."""

@@ -67,7 +67,9 @@ class OutageHandler:
 
     def reset(self) -> None:
         """Forget the outage, because the lighthouse responds."""
-        marker, self._marker, self._next_election = self._marker, None, None
+        marker = self._marker
+        self._marker = None
+        self._next_election = None
         if marker:  # If the lighthouse was not restarted, the same generation may be lost again.
             marker.unlink(missing_ok=True)
 

@@ -47,7 +47,9 @@ class CommandCache:
             source: Part of the cache key. It distinguishes identical commands that query different clusters.
             permanent_error: A result whose stderr contains this text is reused for `PERMANENT_ERROR_TTL_SECONDS`.
         """
-        self._run, self._source, self._permanent_error = run, source, permanent_error
+        self._run = run
+        self._source = source
+        self._permanent_error = permanent_error
         self.created_at = time.time()
         self.fresh_since = self.created_at - max_age
         self.oldest_query_time = math.inf

@@ -6,7 +6,11 @@ from dataclasses import dataclass, field
 
 #: Check statuses. With a warning, the run works but may wait in the queue or recover slowly. "wait" announces a check
 #: that is in progress.
-OK, WARNING, FAILED, UNKNOWN, WAIT = "ok", "warning", "failed", "unknown", "wait"
+OK = "ok"
+WARNING = "warning"
+FAILED = "failed"
+UNKNOWN = "unknown"
+WAIT = "wait"
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,8 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
     if not in_run and device != root.stat().st_dev:
         owned = [each for each in parents if each.stat().st_dev == device and each.stat().st_uid == os.geteuid()]
         if owned:
-            link, root = Path(f"{root}-{device}"), owned[-1] / f".{Path(run).name}.{BACKUP_ROOT}" / name
+            link = Path(f"{root}-{device}")
+            root = owned[-1] / f".{Path(run).name}.{BACKUP_ROOT}" / name
             with contextlib.suppress(FileExistsError):
                 link.symlink_to(root)
     Path(f"{root}{path}").parent.mkdir(parents=True, exist_ok=True)
@@ -160,7 +161,7 @@ def is_safe_to_replace(path: str, run: str | Path, link: str = "") -> bool:
     status = os.stat(path)
     if status.st_nlink <= (2 if link else 1):
         return True
-    own_links = set[str]()
+    own_links: set[str] = set()
     for backup in [file for folder in backup_dirs(run, "*") for file in files_in(str(folder.resolve()))]:
         with contextlib.suppress(FileNotFoundError):  # The launcher may delete backups concurrently.
             if os.path.samestat(status, os.lstat(backup)):

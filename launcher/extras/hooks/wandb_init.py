@@ -117,7 +117,8 @@ class WandbInit:
         if self._attempt > 1:
             settings["init_timeout"] = float(TIMEOUT_ENV["WANDB_INIT_TIMEOUT"])
         settings = {name: value for name, value in settings.items() if chosen(name) is None}
-        if settings := supported_settings(self._wandb, settings):
+        settings = supported_settings(self._wandb, settings)
+        if settings:
             given = arguments.get("settings") or {}
             added["settings"] = {**given, **settings} if isinstance(given, dict) else given.model_copy(update=settings)
 

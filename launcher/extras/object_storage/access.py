@@ -48,7 +48,7 @@ def run_with_timeout(
     Raises:
         StorageError: The operation failed or timed out.
     """
-    messages = queue.SimpleQueue[tuple[str, Any]]()
+    messages: queue.SimpleQueue[tuple[str, Any]] = queue.SimpleQueue()
 
     def run() -> None:
         """Open the remote folder, run the operation, and queue its progress and its result or formatted error."""
@@ -148,8 +148,9 @@ def format_storage_error(error: Exception) -> str:
     if isinstance(error, KitError):
         return str(error)
     text = " ".join(str(error).partition("Debug source:")[0].split()) or type(error).__name__
-    response = re.search(r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>", text)  # XML error body
+    xml_format = r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>"
     boto3_format = r"An error occurred \((.+?)\) when calling [^:(]*(?:\(reached max retries: \d+\))?: (.+)"
-    if response := response or re.match(boto3_format, text):
+    response = re.search(xml_format, text) or re.match(boto3_format, text)
+    if response:
         text = f"{response[2]} ({response[1]})"
     return redact_secrets(text)[:MAX_ERROR_CHARS]

@@ -47,7 +47,8 @@ class RemoteFolder:
         if self._is_s3:
             from launcher.extras.object_storage.s3 import S3Files
 
-            self._fs, self._root = S3Files(), path.rstrip("/")
+            self._fs = S3Files()
+            self._root = path.rstrip("/")
             return
 
         options: dict[str, Any] = {"auto_mkdir": True} if scheme == "file" else {}

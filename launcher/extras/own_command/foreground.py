@@ -142,7 +142,7 @@ class ForegroundWorkload(PlainCommandWorkload):
             env["SLURM_RESTART_COUNT"] = str(attempt.number - 1)
         words = [context.manifest.script, *context.manifest.script_args]
         if shell_words.EVAL_SCRIPT in words:
-            resume = [*map(shlex.quote, resume)]
+            resume = list(map(shlex.quote, resume))
         return replace(spec, flags=words, resume_flags=resume, env=env, nodes=context.nodes[:1], master="")
 
     @contextlib.contextmanager

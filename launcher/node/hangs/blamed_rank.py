@@ -395,7 +395,7 @@ def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
     least = min(rank.wait_target for rank in ranks)
     if least is WaitTarget.OTHERS:
         return list(ranks)
-    by_line = defaultdict[StackFrame | None, list[RankSnapshot]](list)
+    by_line: defaultdict[StackFrame | None, list[RankSnapshot]] = defaultdict(list)
     for rank in ranks:
         if rank.wait_target is least:
             by_line[rank.line].append(rank)
@@ -421,7 +421,7 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
     The earliest mismatch is reported. Each rank's last 200 calls are compared by `call_signature`, except for
     cross-replica calls. Only the ranks on the same line as the first outlier are named.
     """
-    calls = defaultdict[tuple[str, int], dict[int, CollectiveCall]](dict)
+    calls: defaultdict[tuple[str, int], dict[int, CollectiveCall]] = defaultdict(dict)
     for rank in ranks:
         for call in rank.calls[-200:]:
             if not call.is_cross_replica:
@@ -475,7 +475,7 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
     groups is chosen. This does not work for a user's script on GPUs, where the rank that prints the loss synchronizes
     with its GPU and can therefore appear late.
     """
-    shares = defaultdict[int, list[float]](list)
+    shares: defaultdict[int, list[float]] = defaultdict(list)
     for peers, collectives, is_over_nccl in collective_arrival_times(ranks):
         late, share = find_late_rank(peers, collectives, is_over_nccl)
         shares[late].append(share)
@@ -499,15 +499,15 @@ def collective_arrival_times(
     The 60 s end at each rank's latest call, not now. A collective counts only if all ranks that used its process group
     in that time have entered it.
     """
-    calls = defaultdict[tuple[str, int], dict[int, float]](dict)
-    members = defaultdict[str, set[int]](set)
+    calls: defaultdict[tuple[str, int], dict[int, float]] = defaultdict(dict)
+    members: defaultdict[str, set[int]] = defaultdict(set)
     for rank in ranks:
         for call in rank.calls:
             if not call.is_cross_replica and call.t > rank.calls[-1].t - 60:  # Only the last minute.
                 calls[call.group, call.number][rank.rank] = call.t
                 members[call.group].add(rank.rank)
 
-    collectives = defaultdict[tuple[frozenset[int], bool], list[Mapping[int, float]]](list)
+    collectives: defaultdict[tuple[frozenset[int], bool], list[Mapping[int, float]]] = defaultdict(list)
     for (group, _), times in calls.items():
         if len(times) == len(members[group]):
             collectives[frozenset(times), group.endswith(NCCL_SUFFIX)].append(times)
@@ -558,7 +558,7 @@ def summarize_stacks(ranks: Sequence[RankSnapshot], first: Sequence[RankSnapshot
 
     The ranks in ``first`` are listed first. The result is meant for an event or a response.
     """
-    groups = defaultdict[tuple[str, StackFrame | None], list[RankSnapshot]](list)
+    groups: defaultdict[tuple[str, StackFrame | None], list[RankSnapshot]] = defaultdict(list)
     for rank in [*first, *ranks]:
         matching = groups[rank.trouble, rank.line]
         if rank not in matching:

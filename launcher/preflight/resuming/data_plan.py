@@ -58,7 +58,7 @@ def plan_data(old: RunData, new: RunData, request: DataRequest, saved_digest: in
     """
     # A checkpoint at the start of a phase has the shortfall of the phase before.
     old = replace(old, phase=old.phase.with_shortfall(request.shortfall if request.step > old.phase.start.step else 0))
-    matches = match_datasets([*old.datasets.values()], [*new.datasets.values()], request.aliases)
+    matches = match_datasets(list(old.datasets.values()), list(new.datasets.values()), request.aliases)
     changed = _find_changed(old, new, matches, request.aliases)
     if not changed and _contradicts_checkpoint(old, new, matches, request.step, saved_digest):
         changed = {part.path: matches.pop(part.path) for part in old.phase.parts if part.path in matches}
@@ -73,7 +73,7 @@ def plan_data(old: RunData, new: RunData, request: DataRequest, saved_digest: in
         request.has_fixed_batch and old.phase.start.shortfall
     )
     if has_same_mix and has_same_order and has_same_batch and not request.skip_steps:
-        order = [*map(new_mix.index, old_mix)]
+        order = list(map(new_mix.index, old_mix))
         start = replace(old.phase.start, order=() if order == sorted(order) else tuple(order))
     else:
         start = old.phase.finish(request.step, request.skip_steps, old.datasets)

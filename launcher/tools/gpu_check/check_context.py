@@ -22,7 +22,8 @@ EXCHANGE_TIMEOUT_SECONDS = 30.0
 #: Timeout for each event that a check waits for. The check's own time limit usually expires first.
 EVENT_TIMEOUT_SECONDS = 240.0
 #: Memory per parameter on the GPUs of one group, and on the host for both groups.
-GPU_BYTES_PER_PARAMETER, HOST_BYTES_PER_PARAMETER = 24, 64
+GPU_BYTES_PER_PARAMETER = 24
+HOST_BYTES_PER_PARAMETER = 64
 #: GPU memory that a rank needs for activations and libraries.
 GPU_OVERHEAD_BYTES = 8e9
 
@@ -42,8 +43,10 @@ def _resized(name: str, parameters: float, dim: int, layers: int, heads: int = 1
 
 TINY = _resized("tiny", 0.4e6, 64, 2, heads=4)
 DEBUG_MODEL = Model("6M", 6e6, ())
-LLAMA_94M, LLAMA_500M = _resized("94M", 94e6, 1024, 7), _resized("500M", 0.5e9, 2048, 9)
-LLAMA_1B, LLAMA_8B = _resized("1B", 1e9, 2048, 20), Model("8B", 8e9, ("--model.flavor=8B",))
+LLAMA_94M = _resized("94M", 94e6, 1024, 7)
+LLAMA_500M = _resized("500M", 0.5e9, 2048, 9)
+LLAMA_1B = _resized("1B", 1e9, 2048, 20)
+LLAMA_8B = Model("8B", 8e9, ("--model.flavor=8B",))
 
 
 class Problem(str):

@@ -34,11 +34,13 @@ JOB_STARTUP_SECONDS = 120.0
 #: Timeout for a finished job's output to become visible on a network file system.
 OUTPUT_TIMEOUT_SECONDS = 70.0
 #: Intervals for reading the job's output and for querying Slurm.
-OUTPUT_POLL_SECONDS, SLURM_POLL_SECONDS = 0.5, 5.0
+OUTPUT_POLL_SECONDS = 0.5
+SLURM_POLL_SECONDS = 5.0
 #: sbatch flags of a run that do not apply to this job. Its ``--signal`` would terminate this short job immediately.
 RUN_ONLY_FLAGS = ("--array", "--signal", "--dependency", "--job-name", "--nodes", "--no-kill", "--time=")
 #: The range of ``--patience``, which keeps all timeouts within what torch and Slurm accept.
-MIN_PATIENCE, MAX_PATIENCE = 0.01, 1000.0
+MIN_PATIENCE = 0.01
+MAX_PATIENCE = 1000.0
 
 
 def build_request(settings: Settings, *, only: str, full: bool, patience: float, is_small: bool) -> CheckRequest:

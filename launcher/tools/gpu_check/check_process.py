@@ -22,7 +22,8 @@ from launcher.tools.gpu_check.catalog import GRACE_SECONDS, Check
 from launcher.tools.gpu_check.check_context import CheckContext, Problem
 
 #: Characters from the end of a failed check's output, and from the end of each log of its runs, that the report shows.
-OUTPUT_TAIL_CHARS, LOG_TAIL_CHARS = 8000, 1000
+OUTPUT_TAIL_CHARS = 8000
+LOG_TAIL_CHARS = 1000
 #: Exit code of a check that completed, but reported a `Problem`.
 PROBLEM_EXIT_CODE = 3
 

@@ -22,8 +22,10 @@ from launcher.tools.gpu_check.rank_pool import RankError, call_in_ranks
 from launcher.train.extras.gpu_workloads.workload_types import ExchangeMethod, StressPlan, StressResult
 
 #: Maximum numbers of exchanges and of aborts in each stress test.
-EXCHANGES, ABORTS = 20_000, 50
-SMALL_EXCHANGES, SMALL_ABORTS = 200, 3
+EXCHANGES = 20_000
+ABORTS = 50
+SMALL_EXCHANGES = 200
+SMALL_ABORTS = 3
 #: Maximum duration of the exchanges, and then of the aborts.
 PHASE_SECONDS = 20.0
 #: Timeout for one stress test: its start, both phases, and an exchange that times out.

@@ -61,8 +61,11 @@ def check_memory(context: CheckContext) -> Iterator[str]:
 
 # -- Reproducibility ---------------------------------------------------------------------
 
-DETERMINISTIC, ORDERED, COMPILED = "--debug.deterministic", "--debug.ordered_sums", "--compile.enable"
-NCCL_VARIABLES, INDUCTOR_VARIABLES = ("NCCL_ALGO", "NCCL_PROTO"), ("TORCHINDUCTOR_DETERMINISTIC",)
+DETERMINISTIC = "--debug.deterministic"
+ORDERED = "--debug.ordered_sums"
+COMPILED = "--compile.enable"
+NCCL_VARIABLES = ("NCCL_ALGO", "NCCL_PROTO")
+INDUCTOR_VARIABLES = ("TORCHINDUCTOR_DETERMINISTIC",)
 #: Number of times that each rank computes the same gradient.
 REPETITIONS = {"cuda": 8, "cpu": 2}
 #: Timeout for each variant. Compiling the model takes a minute.
@@ -181,8 +184,10 @@ def ordered_sums_advice(matches_shuffled: bool | None, matches_with_ordered_sums
 
 # -- Parallelism -------------------------------------------------------------------------
 
-PIPELINE, TENSOR = "--parallelism.pipeline_parallel_degree=2", "--parallelism.tensor_parallel_degree=2"
-CONTEXT, EXPERT = "--parallelism.context_parallel_degree=2", "--parallelism.expert_parallel_degree=2"
+PIPELINE = "--parallelism.pipeline_parallel_degree=2"
+TENSOR = "--parallelism.tensor_parallel_degree=2"
+CONTEXT = "--parallelism.context_parallel_degree=2"
+EXPERT = "--parallelism.expert_parallel_degree=2"
 LAYOUTS = {
     "context parallelism": (CONTEXT,),
     "tensor parallelism": (TENSOR,),

@@ -25,7 +25,8 @@ from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, ScriptProgress
 #: The script's ``--hang-after``.
 HANG_AFTER_SECONDS = 30
 #: Timeouts for a command that queries the run, and for the run to exit after Ctrl-C.
-QUERY_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 60.0, 30.0
+QUERY_TIMEOUT_SECONDS = 60.0
+STOP_TIMEOUT_SECONDS = 30.0
 #: The statement in which ``plain_train.py`` hangs.
 HANG_STATEMENT = "time.sleep(24 * 3600)"
 #: A step at which ``plain_train.py`` has saved a checkpoint.
@@ -33,9 +34,11 @@ SAVED_STEP = 15
 #: GPU memory that libraries may keep allocated after training.
 LIBRARY_MIB = 100
 #: The layer width, batch size and steps per turn of ``busy_train.py``.
-BUSY_ARGS, SMALL_BUSY_ARGS = ("512", "256", "200"), ("8", "1", "10")
+BUSY_ARGS = ("512", "256", "200")
+SMALL_BUSY_ARGS = ("8", "1", "10")
 #: Duration of the comparison. The launcher samples stacks once a minute, which must not leave a process on a GPU.
-COMPARISON_SECONDS, SMALL_COMPARISON_SECONDS = 120.0, 5.0
+COMPARISON_SECONDS = 120.0
+SMALL_COMPARISON_SECONDS = 5.0
 
 
 def check_torchrun(context: CheckContext) -> Iterator[str]:

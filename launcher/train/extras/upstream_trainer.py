@@ -147,7 +147,8 @@ class UpstreamModel(TitanModel):
             commit(torch.stack(list(map(self._local_loss, trainer.losses))).sum())
 
         # torchtitan's own clipping may differ between groups. See `launcher.train.gradients.gradient_clipping`.
-        own_clipping, train.dist_utils.clip_grad_norm_ = train.dist_utils.clip_grad_norm_, commit_and_clip
+        own_clipping = train.dist_utils.clip_grad_norm_
+        train.dist_utils.clip_grad_norm_ = commit_and_clip
         try:
             trainer.train_step(({"input": batch[:, :-1]}, batch[:, 1:]) for batch in samples)
         finally:

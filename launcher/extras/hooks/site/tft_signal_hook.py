@@ -82,5 +82,7 @@ def install() -> None:
         """Return the handler that the script installed, without the recording wrapper."""
         return unwrap(get_handler(number))
 
-    signal.__doc__, getsignal.__doc__ = set_handler.__doc__, get_handler.__doc__
-    _signal.signal, _signal.getsignal = signal, getsignal
+    signal.__doc__ = set_handler.__doc__
+    getsignal.__doc__ = get_handler.__doc__
+    _signal.signal = signal
+    _signal.getsignal = getsignal

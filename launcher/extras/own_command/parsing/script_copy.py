@@ -49,7 +49,7 @@ def with_script_copy(words: Sequence[str], copy: Path) -> list[str]:
     ``$0`` remains the original path.
     """
     if not exists_in_listing(copy):
-        return [*words]
+        return list(words)
     shell_position, script_position = shell_index(words) or 0, command_script_index(words)
     first_line = copy.read_text(errors="replace").partition("\n")[0]
     shebang = first_line.removeprefix("#!").split() if first_line.startswith("#!") else []

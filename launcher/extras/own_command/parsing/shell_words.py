@@ -19,8 +19,8 @@ def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
 
     Leading ``NAME=value`` words get the program ``env`` in front, and a command that needs a shell gets ``bash -c``.
     """
-    assignments = [*itertools.takewhile(lambda word: re.match(r"[A-Za-z_]\w*=", word), words)]
-    command = [*words[len(assignments) :]]
+    assignments = list(itertools.takewhile(lambda word: re.match(r"[A-Za-z_]\w*=", word), words))
+    command = list(words[len(assignments) :])
     if command and _needs_shell(command[0], env):
         command = ["bash", "-c", f'{command[0]} "$@"' if command[0] in BUILTINS else '"$0" "$@"', *command]
     return ["env", *assignments, *command] if assignments else command

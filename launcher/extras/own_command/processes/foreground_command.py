@@ -55,7 +55,8 @@ class ReplayableStdin:
         The first call changes nothing and returns None. Later calls rewind a file and return None, or return a new pipe
         with the data that was pending at startup, if there was any. The caller must close the descriptor.
         """
-        is_first, self._is_used = not self._is_used, True
+        is_first = not self._is_used
+        self._is_used = True
         if self._start_offset is not None and not is_first:
             os.lseek(0, self._start_offset, os.SEEK_SET)
         if not self._pipe_content or is_first:
@@ -120,7 +121,7 @@ class ForegroundCommand(CommandProcess):
         if number == signal.SIGTERM and self._terminate_steps():
             return
         pids = parent.descendants(self._process.pid)[:1]
-        if number == signal.SIGTERM and {*map(parent.process_name, pids)} & {*SHELLS, "slurm_script"}:
+        if number == signal.SIGTERM and set(map(parent.process_name, pids)) & {*SHELLS, "slurm_script"}:
             # Signal the ranks instead, because the shell would exit before they could save.
             pids = [rank.pid for rank in self._live_processes()] or pids
         for pid in pids:
@@ -152,7 +153,7 @@ class ForegroundCommand(CommandProcess):
             if not (steps := slurm.srun_step_ids(run_from_rank_log_dir(self._spec.folder).slurm_job_id, sruns)):
                 return False
             slurm.terminate_steps(steps)
-            ranks &= {*names}  # The others are tasks of the steps.
+            ranks &= set(names)  # The others are tasks of the steps.
         except KitError as error:  # The job may be ending, in which case Slurm has signaled its steps.
             logger.warning(
                 f"could not send SIGTERM to the command's job steps, so only local ranks receive it: {error}"
@@ -174,7 +175,8 @@ def _tee_output(source: int, stream: int, log: Path) -> None:
         with contextlib.suppress(OSError):  # a full disk
             file = opened.enter_context(log.open("ab", buffering=0))
         while data := os.read(source, PIPE_BYTES):
-            with contextlib.suppress(OSError):
-                file and file.write(data)
+            if file is not None:
+                with contextlib.suppress(OSError):
+                    file.write(data)
             while data:
                 data = data[os.write(stream, data) :]

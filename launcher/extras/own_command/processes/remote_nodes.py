@@ -116,7 +116,7 @@ def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tup
             for n, record in running.items()
         ]
         return NodeReport(ranks=silent)
-    return NodeReport(ranks=[*map(RankSnapshot.from_json, response["ranks"])], cpu_seconds=response["cpu_seconds"])
+    return NodeReport(ranks=list(map(RankSnapshot.from_json, response["ranks"])), cpu_seconds=response["cpu_seconds"])
 
 
 def _terminate_node(folder: Path) -> None:

@@ -30,7 +30,9 @@ class IdleTimer:
         self.idle_seconds = 0.0
         self.idle_inspections = 0
         """The number of consecutive inspections that found no change."""
-        self._inspect_ranks, self._read_progress, self._interval = inspect_ranks, read_progress, interval
+        self._inspect_ranks = inspect_ranks
+        self._read_progress = read_progress
+        self._interval = interval
         self._marker: Hashable = None
         self._activity: Hashable = None
         """The latest `activity_fingerprint`, or None while the logs show progress."""
@@ -46,20 +48,26 @@ class IdleTimer:
         self.idle_seconds += min(now - self._updated_at, POLL_INTERVAL_SECONDS + self._interval)
         self._updated_at = now
         if must_read_logs or now >= self._read_at + self._interval:
-            progress, unread_seconds, self._read_at = self._read_progress(), now - self._read_at, now
+            progress = self._read_progress()
+            unread_seconds = now - self._read_at
+            self._read_at = now
             if progress.marker != self._marker:
                 # The timestamp may come from another machine's clock, so it counts only if it is plausible.
                 age = time.time() - progress.t
                 self.idle_seconds = age if 0 < age < min(unread_seconds, 2 * self._interval) else 0.0
-                self._marker, self._activity, self.idle_inspections = progress.marker, None, 0
+                self._marker = progress.marker
+                self._activity = None
+                self.idle_inspections = 0
                 return
         elif self._activity is None:
             return
 
-        previous, self._activity = self._activity, activity_fingerprint(self._inspect_ranks(with_stacks=True))
+        previous = self._activity
+        self._activity = activity_fingerprint(self._inspect_ranks(with_stacks=True))
         self.idle_inspections += 1
         if previous not in (None, self._activity):
-            self.idle_seconds, self.idle_inspections = 0.0, 0
+            self.idle_seconds = 0.0
+            self.idle_inspections = 0
 
 
 def watch_for_stall(
@@ -87,7 +95,8 @@ def watch_for_stall(
         timer.update(must_read_logs=is_due)
         if is_due and timer.idle_seconds >= timeout and timer.idle_inspections >= MIN_POLLS:
             return True
-        was_reported, is_reported = is_reported, timer.idle_seconds >= HANG_TIMEOUT_SECONDS
+        was_reported = is_reported
+        is_reported = timer.idle_seconds >= HANG_TIMEOUT_SECONDS
         if is_reported and not was_reported:
             report()
 
@@ -95,6 +104,14 @@ def watch_for_stall(
 def activity_fingerprint(ranks: Sequence[RankSnapshot]) -> Hashable:
     """Return a value that changes with the ranks' responsiveness, collectives, main stacks and activity counters."""
     return tuple(
-        (rank.rank, rank.trouble, rank.written, rank.main_thread_bytes, rank.works, (*rank.calls,), (*rank.stack,))
+        (
+            rank.rank,
+            rank.trouble,
+            rank.written,
+            rank.main_thread_bytes,
+            rank.works,
+            tuple(rank.calls),
+            tuple(rank.stack),
+        )
         for rank in ranks
     )

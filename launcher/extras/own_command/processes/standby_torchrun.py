@@ -41,7 +41,7 @@ class StandbyTorchrun:
         unused standby exit.
         """
         changed = {name: value for name, value in env.items() if self._env.get(name) != value}
-        message = {"env": changed, "log": str(log), "flags": [*spec.resume_flags]}
+        message = {"env": changed, "log": str(log), "flags": list(spec.resume_flags)}
         assert self._process.stdin is not None
         with self._process.stdin as pipe, contextlib.suppress(OSError):
             if self._process.poll() is None and self._argv == spec.flags:

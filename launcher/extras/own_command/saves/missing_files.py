@@ -44,12 +44,14 @@ def without_best(*saves: Roles) -> Iterator[Roles]:
 def is_same_series(written: Roles, previous: Roles) -> bool:
     """Guess from the path patterns whether ``written`` is (part of) the next version of the checkpoint ``previous``."""
     written, previous = without_best(written, previous)
-    folders = {*map(os.path.dirname, previous)}
+    folders = set(map(os.path.dirname, previous))
     # In a separate directory, even a small tensor file identifies the checkpoint.
     moved = {
         path_pattern(path) for path, role in written.items() if role == SMALL and os.path.dirname(path) not in folders
     }
-    return bool(state_file_patterns(written) & state_file_patterns(previous) or moved & {*map(path_pattern, previous)})
+    return bool(
+        state_file_patterns(written) & state_file_patterns(previous) or moved & set(map(path_pattern, previous))
+    )
 
 
 def lacks_files(written: Roles, previous: Roles) -> bool:
@@ -59,14 +61,14 @@ def lacks_files(written: Roles, previous: Roles) -> bool:
     """
     written, previous = without_best(written, previous)
     have, want = (Counter(map(path_pattern, save)) for save in (written, previous))
-    roles = {*written.values()} - {SMALL, PLAIN}
+    roles = set(written.values()) - {SMALL, PLAIN}
     state = [Path(path) for path, role in previous.items() if role not in (SMALL, PLAIN)]
     state_folders = {str(path.parent) for path in state}
     # Directories such as `step-20`, which hold only the previous checkpoint.
     own_folders = {folder for path in state for folder in path.parents}
     own_folders -= {folder for path in written for folder in Path(path).parents}
     folders = {os.path.dirname(path) for path in written}
-    folder_patterns = {*map(path_pattern, folders)}
+    folder_patterns = set(map(path_pattern, folders))
 
     def is_needed(path: str, role: str) -> bool:
         """Guess whether the new checkpoint is incomplete without a counterpart of this file of the previous one."""
