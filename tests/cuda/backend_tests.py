@@ -17,6 +17,7 @@ import torchft
 from launcher.node.hangs.blamed_rank import NCCL_SUFFIX
 from launcher.node.hangs.rank_stacks import RankProcess, fetch_collectives, temporary_socket_dir
 from launcher.train.exchange import nccl
+from launcher.train.exchange.nccl_connection import LAUNCH_TIMEOUT_SECONDS
 from launcher.train.runtime.debug_server import serve_debug_requests
 from tests.cuda.peers import connect
 from tests.support.waiting import eventually
@@ -78,7 +79,7 @@ def test_concurrent_slow_aborts_free_communicator_once_and_spare_next_connection
     group: nccl.SafeNcclGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connect(group)
-    monkeypatch.setattr(ABORT_SECONDS, "value", 3 * nccl.LAUNCH_TIMEOUT_SECONDS)
+    monkeypatch.setattr(ABORT_SECONDS, "value", 3 * LAUNCH_TIMEOUT_SECONDS)
     ABORT_COUNT.value = 0
     group.abort_in_background()
     group.abort_in_background()

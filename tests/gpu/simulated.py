@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import fcntl
+import functools
 import hashlib
 import importlib
 import importlib.util
@@ -135,6 +136,7 @@ def install() -> None:
         is_integrated=False,
     )
     cuda.nccl.version = lambda: (2, 27, 3)
+    cuda.mem_get_info = lambda: (nvml.MEMORY - cuda.memory_reserved(), nvml.MEMORY)
     streams = importlib.reload(cuda.streams)  # Its classes derive from those in torch._C.
     cuda.Stream, cuda.Event, cuda.ExternalStream = streams.Stream, streams.Event, streams.ExternalStream
 
@@ -235,13 +237,19 @@ def add_nccl(device: Any) -> None:
             self.global_ranks_in_group: list[int] = []
             self.group_name = ""
 
+    # A failed connection shuts down the sockets that it has opened. Unlike NCCL, gloo would abort if its listener were
+    # among them, so all groups share the listener of the first one.
+    shared_device = functools.cache(lambda: distributed_c10d.ProcessGroupGloo.create_device(hostname="127.0.0.1"))
+
     class BackendType(type):
         def __instancecheck__(cls, instance: Any) -> bool:
             return isinstance(instance, torch._C._distributed_c10d.Backend) and instance.name() == "nccl"
 
         def __call__(cls, store: Any, rank: int, size: int, options: Any = None, **_: Any) -> Any:
-            timeout = getattr(options, "_timeout", None) or timedelta(seconds=60)
-            gloo = distributed_c10d.ProcessGroupGloo(store, rank, size, timeout=timeout)
+            gloo_options = distributed_c10d.ProcessGroupGloo._Options()
+            gloo_options._timeout = getattr(options, "_timeout", None) or timedelta(seconds=60)
+            gloo_options._devices = [shared_device()]
+            gloo = distributed_c10d.ProcessGroupGloo(store, rank, size, gloo_options)
             return device.collectives(rank, size, gloo)
 
     backend: Any = BackendType("ProcessGroupNCCL", (), {"Options": Options})

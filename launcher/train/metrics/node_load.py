@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
-from launcher.train.exchange.gloo import dup_inet_socket, open_sockets
+from launcher.train.exchange.rendezvous import dup_inet_socket, open_sockets
 
 #: Contains the nanoseconds that the main thread has spent running and waiting for a CPU.
 SCHEDSTAT_PATH = Path("/proc/self/schedstat")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -37,6 +38,8 @@ def run_or_fail_step(manager: StepManager, work: Callable[[], T]) -> T:
         result = work()
     except Exception as error:
         manager.report_error(error)
+        # The stored error forms a cycle with its frames, which would keep the failed connection's sockets and threads.
+        traceback.clear_frames(error.__traceback__)
 
     (any_failed,) = max_over_ranks(manager.errored() is not None)
     if not any_failed:

@@ -81,7 +81,7 @@ def test_one_source_sends_two_copies_to_heal_three_groups(make_groups):
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["first source", "receiver of the first wave"])
 def test_source_that_dies_between_waves_spoils_no_state_and_the_others_heal_without_it(make_groups, victim):
-    groups = make_groups(3, 1, 2, 0, min_replicas=3)
+    groups = make_groups(3, 1, 2, 0, may_lose_one=True)
     lost = groups[victim]
 
     def die_before_second_wave(fraction):
@@ -165,10 +165,11 @@ def test_only_a_trained_joiner_allocates_a_second_copy_and_frees_it_for_nccl(mak
         allocated.extend(map(weakref.ref, copies))
         return copies
 
-    def empty_cache():
+    def ensure_free_memory():
         remaining.append(sum(each() is not None for each in allocated))
 
-    accelerator = SimpleNamespace(is_available=lambda: True, synchronize=int, empty_cache=empty_cache)
+    accelerator = SimpleNamespace(is_available=lambda: True, synchronize=int)
+    monkeypatch.setattr(heal, "ensure_free_memory", ensure_free_memory)
     monkeypatch.setattr(heal, "torch", SimpleNamespace(empty=torch.empty, accelerator=accelerator))
     monkeypatch.setattr(heal, "allocate_like", allocate_and_remember)
     assert not any(heal_all(make_groups(3, step)))

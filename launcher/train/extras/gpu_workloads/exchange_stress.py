@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL, reconfigure_with_store
 
+from launcher.common.protocol.torchft_adapter import Place
 from launcher.data.step_layout import plan_layout
 from launcher.train.exchange import nccl
 from launcher.train.exchange.allreduce import NCCL_CHUNK_NUMEL, TreeAllReduce
@@ -96,7 +97,11 @@ class StressRank:
         """Connect to the rank with the same index in the other group."""
         self._connections += 1
         store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}/{self._rank_in_group}/{self._connections}"
-        reconfigure_with_store(self._peers, store, self._group_index, GROUPS, self._timeout)
+        if isinstance(self._peers, nccl.SafeNcclGroup):
+            probes = self.totals if self._method == "allreduce" else []
+            self._peers.connect(Place(store, self._group_index, GROUPS), probes, has_lost_member=lambda: False)
+        else:
+            reconfigure_with_store(self._peers, store, self._group_index, GROUPS, self._timeout)
 
     def verified_step(self) -> None:
         """Exchange all buckets while a layer is computed, and raise RuntimeError if a sum is wrong."""
