@@ -1,6 +1,8 @@
-"""A shell whose `python` has a CUDA wheel of torch, and runs it on the stub libraries."""
+"""Shells whose `python` has a CUDA wheel of torch, and runs it on the stub libraries."""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import pytest
 
@@ -14,11 +16,28 @@ ENVIRONMENTS = {"locked": REPOSITORY / ".env-cuda", "latest": REPOSITORY / ".env
 
 
 @pytest.fixture(scope="session", params=ENVIRONMENTS)
-def shell(request: pytest.FixtureRequest, workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Workspace:
-    environment = ENVIRONMENTS[request.param]
-    if not environment.is_dir():
-        pytest.fail(f"{environment} does not exist: run `make test-cuda`", pytrace=False)
+def environment(request: pytest.FixtureRequest) -> Path:
+    path = ENVIRONMENTS[request.param]
+    if not path.is_dir():
+        pytest.fail(f"{path} does not exist: run `make test-cuda`", pytrace=False)
+    return path
 
+
+@pytest.fixture(scope="session")
+def shell(environment: Path, workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Workspace:
+    """A shell with the real NCCL library."""
+    stubs = build_stubs(environment, tmp_path_factory.mktemp("stubs"), has_real_nccl=True)
+    return activate(environment, workspace).with_env(stubs)
+
+
+@pytest.fixture(scope="session")
+def lone_shell(environment: Path, workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Workspace:
+    """A shell with the stub NCCL, for a single process whose peers do not exist."""
+    stubs = build_stubs(environment, tmp_path_factory.mktemp("stubs"), has_real_nccl=False)
+    return activate(environment, workspace).with_env(stubs)
+
+
+def activate(environment: Path, workspace: Workspace) -> Workspace:
     variables = {
         "PATH": f"{environment}/bin:{workspace.env['PATH']}",
         "TFT_ENV": str(environment),
@@ -26,4 +45,4 @@ def shell(request: pytest.FixtureRequest, workspace: Workspace, tmp_path_factory
         "GLOO_SOCKET_IFNAME": "lo",
         "OMP_NUM_THREADS": "1",
     }
-    return workspace.with_env(variables | build_stubs(environment, tmp_path_factory.mktemp("stubs")))
+    return workspace.with_env(variables)

@@ -13,9 +13,9 @@ from tests.support.workspace import Workspace
 
 
 @pytest.mark.timeout(600)
-def test_nccl_group_and_flight_recorder_work_with_real_backend(shell: Workspace) -> None:
+def test_nccl_group_and_flight_recorder_work_with_real_backend(lone_shell: Workspace) -> None:
     tests = Path(__file__).with_name("backend_tests.py")
-    rank = shell.with_env(GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
+    rank = lone_shell.with_env(GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
     assert " passed" in rank.sh("python", "-m", "pytest", "--noconftest", "--capture=no", str(tests), timeout=300)
 
 

@@ -21,11 +21,11 @@ CONFIGS = sorted(path.name for path in (REPOSITORY / "configs").glob("llama*.tom
 @pytest.mark.parametrize("groups", [2, 4])
 @pytest.mark.parametrize("config", CONFIGS)
 def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
-    shell: Workspace, workspace: Workspace, config: str, groups: int
+    lone_shell: Workspace, workspace: Workspace, config: str, groups: int
 ) -> None:
     from launcher.train.models.memory_estimate import GPU_LIBRARY_BYTES
 
-    if "float8" in config and shell.env["TFT_ENV"].endswith("recipes"):
+    if "float8" in config and lone_shell.env["TFT_ENV"].endswith("recipes"):
         pytest.skip("the recipe environment has no torchao")
 
     flag = f"--job.config_file=configs/{config}"
@@ -34,7 +34,7 @@ def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
     output = workspace.with_env(variables).sh(sys.executable, *check, timeout=300)
     estimate = json.loads(output.splitlines()[-1])["gpu_memory"]
 
-    rank = shell.with_env(variables | GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
+    rank = lone_shell.with_env(variables | GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
     without_triton = "--compile.backend=aot_eager"
     output = rank.sh(
         "python", "-m", "tests.cuda.memory_peaks", flag, "--fault_tolerance.enable", without_triton, timeout=900

@@ -1,9 +1,10 @@
-"""A whole run on torch's real allocator, FSDP2 and NCCL backend."""
+"""Whole runs on torch's real allocator, FSDP2 and NCCL backend, and on the real NCCL library."""
 
 from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -14,14 +15,17 @@ from launcher.run.directory import RunDir
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
 
-OPTIONS = "configs/debug-cpu.toml", "--device=cuda", "--replicas=2", "--ranks-per-node=2"
+pytestmark = pytest.mark.timeout(1200)
+
 FLAGS = (
     "--experimental.custom_import=tests.cuda.host_state",
-    "--training.steps=5000",
+    "--training.steps=6000",
     "--checkpoint.enable",
     "--checkpoint.interval=20",
     "--fault_tolerance.process_group_timeout_ms=60000",
 )
+SEMI_SYNC_FLAGS = "--fault_tolerance.process_group=nccl", "--fault_tolerance.sync_steps=4"
+STREAMING_FLAGS = "--fault_tolerance.num_fragments=2", "--fault_tolerance.fragment_sync_delay=1"
 
 
 def events(run: RunDir, replica: int, kind: str) -> list[Event]:
@@ -33,26 +37,41 @@ def latest_step(run: RunDir, replica: int) -> int:
     return max((event.get("step") for event in events(run, replica, "metrics")), default=0)
 
 
-def assert_no_fallback(run: RunDir) -> None:
-    for replica in (0, 1):
-        shared = [event for event in events(run, replica, "network") if event.get("groups") == 2]
+def count_commits(run: RunDir, replica: int, since: float = 0.0) -> int:
+    return sum(event.get("committed") for event in events(run, replica, "commit") if event.t > since)
+
+
+def late_heals(run: RunDir, replica: int) -> list[Event]:
+    """Return the group's heals after its restart."""
+    return [event for event in events(run, replica, "heal") if event.attempt > 1]
+
+
+def assert_no_fallback(run: RunDir, groups: int) -> None:
+    for replica in range(groups):
+        shared = [event for event in events(run, replica, "network") if event.get("groups") > 1]
         assert {(event.get("transport"), event.get("overlap")) for event in shared} == {("nccl", "taken")}
     for log in (*run.path.glob("*.out"), *run.path.rglob("*.log")):
         assert "warm-up failed" not in log.read_text()
 
 
-@pytest.mark.timeout(1200)
-def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(shell: Workspace, tmp_path: Path) -> None:
+def kill_heal_and_cancel(
+    shell: Workspace, folder: Path, *options: str, flags: Sequence[str] = (), groups: int = 2
+) -> RunDir:
+    """Kill all groups but the first, let them heal, train and save, and check that nothing else has failed."""
     shell = shell.with_env({"TFT_MIN_STEP_SECONDS": "0.3"})
-    terminal = Terminal(shell, tmp_path / "submit", *OPTIONS, "--", *FLAGS, python="python")
+    arguments = "configs/debug-cpu.toml", "--device=cuda", f"--replicas={groups}", *options, "--", *FLAGS, *flags
+    terminal = Terminal(shell, folder / "submit", *arguments, python="python")
+    victims = range(1, groups)
     try:
         run = terminal.run()
-        eventually(lambda: latest_step(run, 0) > 2 and latest_step(run, 1) > 2, 240, "both groups train")
-        assert_no_fallback(run)
+        eventually(lambda: all(count_commits(run, each) > 2 for each in range(groups)), 240, "all groups train")
+        assert_no_fallback(run, groups)
 
-        os.kill(events(run, 1, "start")[-1].get("pid"), signal.SIGKILL)
-        heals = eventually(lambda: [each for each in events(run, 1, "heal") if each.get("step")], 240, "group 1 heals")
-        eventually(lambda: latest_step(run, 1) > heals[0].get("step") + 2, 60, "the healed group trains")
+        for victim in victims:
+            os.kill(events(run, victim, "start")[-1].get("pid"), signal.SIGKILL)
+        eventually(lambda: all(late_heals(run, each) for each in victims), 240, "the killed groups heal")
+        healed_at = max(late_heals(run, each)[0].t for each in victims)
+        eventually(lambda: all(count_commits(run, each, healed_at) > 2 for each in victims), 60, "they train again")
         eventually(lambda: list_checkpoints(run.checkpoints), 120, "a checkpoint is saved")
 
         shell.sh("python", "-m", "launcher", "cancel", run.name, timeout=120)
@@ -63,6 +82,31 @@ def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(she
             terminal.wait_for_exit(120)
         print(terminal.text)
 
-    assert_no_fallback(run)
+    assert_no_fallback(run, groups)
+    exits = [len(events(run, replica, "exit")) for replica in range(groups)]
+    assert exits == [1] + [2] * len(victims), "only the killed groups may restart"
+    return run
+
+
+@pytest.mark.parametrize("options", [(), ("--trainer=torchtitan",)], ids=["builtin", "torchtitan"])
+def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(
+    shell: Workspace, tmp_path: Path, options: Sequence[str]
+) -> None:
+    run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=2", *options)
     assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)
-    assert [len(events(run, replica, "exit")) for replica in (0, 1)] == [1, 2], "only the killed group may restart"
+
+
+@pytest.mark.parametrize(("method", "flags"), [("local-sgd", ()), ("diloco", STREAMING_FLAGS)])
+def test_semi_sync_groups_heal_after_kill_over_nccl(
+    shell: Workspace, tmp_path: Path, method: str, flags: Sequence[str]
+) -> None:
+    options = "--ranks-per-node=1", f"--method={method}"
+    run = kill_heal_and_cancel(shell, tmp_path, *options, flags=(*SEMI_SYNC_FLAGS, *flags))
+    assert late_heals(run, 1)[0].get("step") > 2
+
+
+def test_three_groups_heal_from_the_fourth_in_waves(shell: Workspace, tmp_path: Path) -> None:
+    shell = shell.with_env({"REJOIN_TOGETHER": "3", "REJOIN_FOLDER": str(tmp_path)})
+    run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=1", groups=4)
+    heals = {(event.get("source"), event.get("step")) for replica in (1, 2, 3) for event in late_heals(run, replica)}
+    assert len(heals) == 1
