@@ -21,6 +21,9 @@ from launcher.train.runtime.injected_faults import (
 from tests.support.fake_sleep import replace_sleep
 from tests.support.paths import REPOSITORY
 
+#: Python runs the handler of a signal that arrives just before a sleep only after that sleep, so each sleep is short.
+WAIT_FOR_SIGNALS = "for _ in range(1200): time.sleep(0.05)"
+
 
 def test_injected_delays_last_until_end_slowdowns_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
@@ -44,7 +47,7 @@ def test_injected_cpu_contention_ends_on_signal_or_when_the_rank_exits() -> None
     code = (
         "import time\nfrom launcher.train.runtime import injected_faults\n"
         "injected_faults.install_signal_handlers()\nprint('up', "
-        "flush=True)\ntime.sleep(60)\n"
+        f"flush=True)\n{WAIT_FOR_SIGNALS}\n"
     )
     with subprocess.Popen([sys.executable, "-c", code], cwd=REPOSITORY, text=True, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -80,8 +83,8 @@ def test_out_of_memory_fault_kills_rank_that_catches_memory_error() -> None:
         "from launcher.train.runtime import injected_faults\n"
         "injected_faults.install_signal_handlers()\n"
         # As torchft does while it waits for a collective.
-        "try:\n    print('up', flush=True)\n    time.sleep(60)\n"
-        "except MemoryError:\n    time.sleep(60)\n"
+        f"try:\n    print('up', flush=True)\n    {WAIT_FOR_SIGNALS}\n"
+        f"except MemoryError:\n    {WAIT_FOR_SIGNALS}\n"
     )
 
     argv, pipe = [sys.executable, "-c", code], subprocess.PIPE
