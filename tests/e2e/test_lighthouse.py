@@ -15,6 +15,7 @@ import time
 import urllib.request
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -25,10 +26,10 @@ from launcher.common.events import read_events
 from launcher.common.network import free_port, new_tcp_md5_key
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import LighthouseDir
-from launcher.lighthouse.client import connection_problem
+from launcher.lighthouse.client import connection_problem, query_group_count
 from launcher.lighthouse.hosted import start_hosted
-from launcher.lighthouse.process import stop_lighthouse
-from launcher.lighthouse.registry import is_supervisor_alive
+from launcher.lighthouse.process import stop_lighthouse, terminate_supervisor
+from launcher.lighthouse.registry import Quorum, is_supervisor_alive
 from launcher.lighthouse.relay import Relay
 from launcher.run.directory import Outputs
 from launcher.run.manifest import Manifest
@@ -295,6 +296,40 @@ def test_hosted_lighthouse_stops_on_down_and_an_outdated_takeover_fails(lighthou
         stop_lighthouse(lighthouse_dir)
     eventually(lambda: not is_supervisor_alive(address), 30, "the supervisor exits")
     assert lighthouse_dir.takeover_terms() is None
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # The supervisor is detached.
+def test_lighthouse_that_takes_over_continues_the_saved_quorum(lighthouse_dir: LighthouseDir) -> None:
+    lighthouse_dir.path.mkdir(parents=True)
+    lighthouse_dir.save_quorum(1, None, Quorum(40, ("t_0:u0", "t_1:u1", "t_2:u2")))
+    address = start_hosted(lighthouse_dir, "127.0.0.1", 5000, replaces=0)
+    groups: list[QuorumClient] = []
+    try:
+        relay_url = f"http://127.0.0.1:{Relay(lambda: lighthouse_dir.connect(address.url)).port}"
+        eventually(lambda: query_group_count(relay_url) >= 3, 10, "the members count as alive before they reconnect")
+        groups += [QuorumClient(number, lighthouse_dir) for number in range(3)]
+        quorum_id, size = eventually(lambda: groups[0].quorums, 30, "a quorum forms")[0]
+        assert quorum_id > 40, "a manager stalls if a quorum ID is reused"
+        assert size == 3
+    finally:
+        for group in groups:
+            group.stop()
+        terminate_supervisor(address)
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_cancelling_the_task_that_hosts_the_lighthouse_allows_another_takeover(
+    lighthouse_dir: LighthouseDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scontrol = tmp_path / "scontrol"
+    scontrol.write_text("#!/bin/sh\necho JobId=7 JobState=CANCELLED Reason=None Restarts=0\n")
+    scontrol.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+
+    terminate_supervisor(start_hosted(lighthouse_dir, "127.0.0.1", 2500, replaces=0))
+    assert lighthouse_dir.address() is None
+    assert lighthouse_dir.takeover_terms() is not None
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])

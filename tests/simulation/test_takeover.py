@@ -319,6 +319,16 @@ def test_cut_off_winner_loses_the_lighthouse_to_a_connected_group(world: World) 
     assert world.latest_election().number == 2
 
 
+def test_winner_remains_the_host_after_its_lighthouse_exits_until_another_one_starts(world: World) -> None:
+    """The host completes the guardian's work when its task ends."""
+    world.power_off("login")
+    assert world.clock.run(135, world.is_united)
+    world.terminate(world.address())
+    assert [node for node, launcher in world.launchers.items() if launcher.link.is_host()] == [world.host()]
+    world.terminate(world.start_server("login"))
+    assert not any(launcher.link.is_host() for launcher in world.launchers.values())
+
+
 def test_another_group_takes_over_if_the_winner_dies(world: World) -> None:
     world.winner_fates = ["dies"]
     world.power_off("login")

@@ -16,6 +16,7 @@ from launcher.common.network import free_port
 from launcher.lighthouse import Address, LighthouseDir, process
 from launcher.lighthouse.process import KILL_USER_PROCESSES_QUERY, check_name_ownership, early_exit_risk
 from launcher.lighthouse.relay import Relay
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 
@@ -107,3 +108,22 @@ time.sleep(60)
 """
     with pytest.raises(KitError, match="must be an address of this machine"):
         process.start_supervisor([sys.executable, "-c", script], LighthouseDir(tmp_path), tmp_path / "log", None)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_cancelled"),
+    [
+        ("JobState=CANCELLED Reason=None Restarts=1", True),
+        ("JobState=COMPLETING Reason=None Restarts=1", True),
+        ("JobState=RUNNING Reason=None Restarts=1", False),
+        ("JobState=COMPLETING Reason=None Restarts=2", False),
+        ("JobState=COMPLETING Reason=TimeLimit Restarts=1", False),
+    ],
+)
+def test_reboot_requeue_and_time_limit_do_not_count_as_cancelling_the_lighthouse_job(
+    fake_run: FakeRun, fields: str, is_cancelled: bool
+) -> None:
+    """Only a cancellation forbids a takeover."""
+    fake_run.on("scontrol", out=f"JobId=7 {fields}\n")
+    env = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}
+    assert process.is_own_job_cancelled(env, Slurm(fake_run)) is is_cancelled

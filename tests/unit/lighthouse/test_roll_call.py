@@ -379,3 +379,17 @@ def test_roll_call_connection_outlasts_handshake_timeout_and_closing_it_counts_a
             connection.recv(1)
         assert not roll_call.has_absent_groups
     assert wait_until(lambda: roll_call.take_stand_ins({"a", "b"}, {"a"}, 1) == {"b": -1}, 60)
+
+
+def test_drop_out_and_exit_each_wake_the_sender_of_stand_ins() -> None:
+    """The other groups would otherwise wait until its next poll."""
+    stand_ins: list[dict[str, int]] = []
+    roll_call = RollCall(HEARTBEAT_SECONDS, lambda: stand_ins.append(take_stand_ins()), lambda: 0.0)
+
+    def take_stand_ins() -> dict[str, int]:
+        return roll_call.take_stand_ins({"a", "b"}, {"a"}, len(stand_ins))
+
+    roll_call.on_line("a", A.to_line())
+    roll_call.on_line("b", GroupPresence("b", 1, late_at_step=5).to_line())
+    roll_call.on_close("b", is_orderly=True)
+    assert stand_ins == [{}, {"b": 4}, {"b": -1}]

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from launcher.common.errors import UsageError
@@ -113,6 +114,16 @@ def test_guardian_exit_code_3_marks_run_as_over_and_delays_guardian_restart(tmp_
     assert guardian.start_at > time.monotonic() + 30
 
 
+def test_guardian_of_finished_run_is_not_restarted(tmp_path: Path) -> None:
+    guardian = make_guardian(tmp_path, "pass")
+    Outputs(tmp_path).run_for_array(7).finished.touch()
+    assert poll_until(guardian.ensure_running, lambda: guardian.run_is_over)
+    (tmp_path / "log").unlink()
+    guardian.start_at = 0.0
+    guardian.ensure_running()
+    assert not (tmp_path / "log").exists()
+
+
 # -- the run that is served ------------------------------------------------------------------
 
 
@@ -123,6 +134,20 @@ def test_per_run_lighthouse_stops_when_its_run_ends(
     folder.claim(7, "hsdp", Slurm(fake_run))
     assert poll_until(lighthouse.poll, lambda: lighthouse.should_stop)
     assert logged_lines == ["run tft-7 is over"]
+
+
+def test_reused_lighthouse_stops_the_guardian_of_its_previous_run(folder: LighthouseDir, fake_run: FakeRun) -> None:
+    script = 'echo $$; if [ "$0" = tft-7 ]; then exec sleep 60; fi'
+    lighthouse = make_supervisor(folder, with_run=True, guardian=["sh", "-c", script])
+    fake_run.on("squeue")
+    folder.claim(7, "hsdp", Slurm(fake_run))
+    log = folder.path / "guardian.log"
+    assert poll_until(lighthouse.poll, lambda: bool(log.read_text()))
+    guardian = psutil.Process(int(log.read_text()))
+
+    folder.claim(8, "hsdp", Slurm(fake_run))
+    assert poll_until(lighthouse.poll, lambda: lighthouse.should_stop)
+    assert not guardian.is_running()
 
 
 def test_per_run_lighthouse_stops_if_never_claimed(

@@ -299,6 +299,15 @@ def test_group_that_exits_cleanly_on_sigusr1_is_requeued_even_without_leave_even
     assert not run.finished.exists()
 
 
+def test_ranks_that_leave_after_a_direct_signal_are_restarted(run_launcher: Callable[..., int], run: RunDir) -> None:
+    def leaves(ranks: FakeRanks) -> list[Failure]:
+        launcher_log.record_event(run.events(1), LeaveEvent(step=7), replica=1, attempt=1)
+        return []
+
+    assert run_launcher(leaves, succeeds) == 0
+    assert [event["attempt"] for event in group_events(run) if event.get("finished")] == [2]
+
+
 def test_repeated_crashes_lead_to_requeue_and_then_to_giving_up(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:

@@ -177,6 +177,11 @@ def test_unhealthy_node_requeues_group_at_once_and_gives_it_up_at_requeue_limit(
     assert decision_after(unfit(0, "w0"), run_has_trained=False).next is Next.ELSEWHERE
 
 
+def test_group_leaves_node_that_turns_unhealthy_after_a_crash_without_the_long_backoff() -> None:
+    decision = decision_after(failure_record(), failure_record(10.0, cause=Cause.UNFIT_NODE))
+    assert (decision.next, decision.pause) == (Next.ELSEWHERE, 2.0)
+
+
 def test_second_failure_on_same_unhealthy_node_gets_one_minute_backoff() -> None:
     first, other, again = (
         failure_record(t, step=0, host=host, cause=Cause.UNFIT_NODE)

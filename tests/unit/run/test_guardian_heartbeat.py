@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import socket
 
+from launcher.guardian.guardian import Guardian
 from launcher.run.directory import RunDir
-from launcher.run.guardian_heartbeat import is_guardian_running, write_heartbeat
+from launcher.run.guardian_heartbeat import is_guardian_running
+from launcher.slurm.commands import Slurm
+from tests.support.fake_commands import FakeRun
 from tests.support.runs import run
 
 __all__ = ["run"]
@@ -17,8 +20,10 @@ def test_guardian_on_another_host_does_not_count_for_the_given_host(run: RunDir)
     assert not is_guardian_running(run, host="login-0")
 
 
-def test_marker_exists_only_while_the_guardian_cannot_reach_slurm(run: RunDir) -> None:
-    run.guardian_lock.touch()
+def test_marker_exists_only_while_the_guardian_cannot_reach_slurm(run: RunDir, fake_run: FakeRun) -> None:
     for reaches_slurm in (True, False, True):
-        write_heartbeat(run, reaches_slurm=reaches_slurm)
+        fake_run.on("squeue", code=0 if reaches_slurm else 1)
+        with Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian, guardian.open_watcher() as watcher:
+            watcher.poll(final=True)
+            guardian.run_once(watcher)
         assert run.no_slurm_marker(socket.gethostname()).exists() != reaches_slurm
