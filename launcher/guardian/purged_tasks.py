@@ -7,6 +7,9 @@ failed or was cancelled, so the run's events decide. The rule keeps these invari
 - A group whose launcher died while no guardian was running gets a task again, provided that another group trains.
 - A group stays missing if its launcher, its log or a guardian recorded that its task was stopped.
 
+If a guardian dies between recording a requeue and sending it, the purged task looks as if a user had cancelled it after
+the requeue. That group also stays missing, and the finding ``replica_missing`` reports it.
+
 All functions are pure.
 """
 
