@@ -27,7 +27,7 @@ class TaskExclusions(NamedTuple):
 
     nodes: frozenset[str]
     bad_nodes: frozenset[str]
-    """Those of ``nodes`` that `submit` added for their failures in earlier runs."""
+    """The excluded nodes that `submit` added for their failures in earlier runs."""
 
 
 def nodes_to_readmit(

@@ -24,7 +24,7 @@ from tests.support.short_training import CONFIG
 
 def test_gpu_signature_is_model_name_if_gradients_are_compared_and_otherwise_sm_count() -> None:
     load_torchtitan(RankSettings.from_env())
-    from launcher.train.membership.membership import gpu_signature
+    from launcher.train.membership.group_signature import gpu_signature
 
     assert gpu_signature(torch.device("cuda", 0), is_compared=True) == nvml.MODEL
     assert gpu_signature(torch.device("cuda", 0), is_compared=False) == "132 multiprocessors"

@@ -54,6 +54,10 @@ def sum_over_groups(manager: StepManager, values: torch.Tensor) -> None:
     run_or_fail_step(manager, lambda: manager.allreduce(values, reduce_op=ReduceOp.SUM).wait())
 
 
+def max_over_groups(manager: StepManager, value: int) -> int:
+    return max(gathered for (gathered,) in gather_over_groups(manager, value))
+
+
 def gather_over_groups(manager: StepManager, *values: int) -> list[list[int]]:
     """Exchange ``values`` with all replica groups and return them in participant order. See `sum_over_groups`."""
     gathered = torch.zeros(manager.num_participants(), len(values), dtype=torch.int64)

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # A command 
 @pytest.fixture
 def alerts(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     sent: list[str] = []
-    monkeypatch.setattr(host_exit, "send_alert", lambda run, alert, echo: sent.append(alert.message))
+    monkeypatch.setattr(host_exit, "send_alert", lambda run, alert: sent.append(alert.message))
     monkeypatch.setattr(host_exit, "POLL_INTERVAL_SECONDS", 0.02)
     return sent
 

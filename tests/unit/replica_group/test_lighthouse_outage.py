@@ -26,7 +26,7 @@ def connect(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     sent: list[Finding] = []
     clock = SimpleNamespace(monotonic=float)
     monkeypatch.setattr(lighthouse_outage, "time", clock)
-    monkeypatch.setattr("launcher.monitor.exporters.alerts.send_alert", lambda run, alert, echo: sent.append(alert))
+    monkeypatch.setattr("launcher.monitor.exporters.alerts.send_alert", lambda run, alert: sent.append(alert))
     failures: list[float] = []
     run.groups.mkdir()
     launchers = [
