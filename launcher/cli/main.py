@@ -32,7 +32,8 @@ HELP = """Fault-tolerant pretraining on Slurm with torchft and torchtitan.
 
 \b
 launcher lighthouse up --detach
-sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh
+sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh \\
+  --micro-batches-per-group auto --batch-schedule elastic
 launcher monitor
 """
 

@@ -95,7 +95,7 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
     clone: Workspace, stopped_sandbox: Sandbox, wandb_server: WandbServer, tmp_path: Path
 ) -> None:
     (setup,) = documented_scripts("docs/getting-started/tutorial.md", "Try the commands in a Slurm sandbox")
-    _, train, drill, finish = readme_steps()
+    _, train, drill, resume_node, finish = readme_steps()
     *start, follow = train.replace("WANDB_API_KEY=…", f"WANDB_API_KEY={API_KEY}").splitlines()
     log = tmp_path / "monitor.log"
     shell = clone.with_env(
@@ -122,6 +122,7 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
         eventually(lambda: "RECOVERED" in log.read_text(), 240, "the monitor shows the recovery")
         live_run.wait_for_full_quorum()
 
+        run_in_shell(shell, resume_node, 60)
         run_in_shell(shell, finish.replace("my-team", ENTITY), 300)
         monitor.wait(timeout=120)
     finally:
