@@ -27,7 +27,7 @@ SHOW_DATE_AFTER_SECONDS = 12 * 3600.0
 
 
 def format_time(t: float, *, date: bool = False) -> str:
-    """Format a Unix time as the local time of day, preceded by the date if ``date`` is true."""
+    """Format a Unix time as local time, optionally with the date."""
     return datetime.datetime.fromtimestamp(t).strftime("%Y-%m-%d %H:%M:%S" if date else "%H:%M:%S")
 
 
@@ -49,7 +49,7 @@ def format_duration(value: float) -> str:
 
 
 def format_count(count: float) -> str:
-    """Format a count with thousands separators or, from a million upward, rounded as in ``1.23 billion``."""
+    """Format a count as in ``12,345`` or ``1.23 billion``."""
     for size, word in (1e12, "trillion"), (1e9, "billion"), (1e6, "million"):
         if count >= 1e6 and float(f"{count:.3g}") >= size:
             return f"{count / size:.3g} {word}"
@@ -65,12 +65,12 @@ def format_step_breakdown(seconds: Mapping[str, float]) -> str:
 
 
 def pluralize(count: int, noun: str) -> str:
-    """Return the count followed by the noun, with an "s" appended unless the count is 1."""
+    """Format a count and a noun, as in ``2 tasks``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def sanitize_text(text: str) -> str:
-    """Make log text safe to print on one line: strip ANSI codes, replace unprintable characters and truncate."""
+    """Make log text safe and short enough to print on one line."""
     return shorten(printable(strip_ansi(text).strip()), MAX_TEXT_LENGTH)
 
 
@@ -88,13 +88,19 @@ def shorten(text: str, width: int) -> str:
 
 
 def wrap_text(text: str, width: int, max_lines: int | None = None, indent: str = "") -> list[str]:
-    """Wrap text at spaces, or at commas in a long list, and end it with an ellipsis if it exceeds ``max_lines``.
+    """Wrap text into at most ``max_lines`` lines.
 
     A command in backticks stays on one line if it fits, so that it can be copied.
     """
     space = width - len(indent)
-    text = re.sub(rf"\S{{{space},}}", lambda word: word[0].replace(",", ", "), text)
-    text = re.sub(r"\(?`[^`]+`\S*", lambda code: code[0].replace(" ", "\0") if len(code[0]) <= space else code[0], text)
+
+    def protect_spaces(match: re.Match[str]) -> str:
+        command = match[0]
+        return command.replace(" ", "\0") if len(command) <= space else command
+
+    long_word = rf"\S{{{space},}}"
+    text = re.sub(long_word, lambda word: word[0].replace(",", ", "), text)
+    text = re.sub(r"\(?`[^`]+`\S*", protect_spaces, text)
     lines = textwrap.wrap(
         text, width, subsequent_indent=indent, break_on_hyphens=False, max_lines=max_lines, placeholder=" …"
     )
@@ -102,6 +108,6 @@ def wrap_text(text: str, width: int, max_lines: int | None = None, indent: str =
 
 
 def lead_with_error(cause: str) -> str:
-    """Reorder an incident's cause so that the exception comes before the rank, pid and exit code."""
+    """Move the exception to the front of an incident's cause."""
     match = _PROCESS_BEFORE_ERROR.fullmatch(sanitize_text(cause))
     return f"{match['error']} [{match['process']}]" if match else cause

@@ -105,7 +105,7 @@ class StatusPoller:
     def poll(
         self, state: RunState, *, wait: bool, silence_timeout: Callable[[], float], resumed_at: float
     ) -> ClusterStatus | None:
-        """Start a query if one is due, and return a new result, or None if there is none or the run has finished.
+        """Start a query if one is due, and return any new result.
 
         Args:
             wait: Always start an uncached query, and block for its result.
@@ -132,7 +132,7 @@ class StatusPoller:
         return self._collect_result(wait=wait, resumed_at=resumed_at)
 
     def _collect_result(self, *, wait: bool, resumed_at: float) -> ClusterStatus | None:
-        """Store and return the result of the pending query, or return None if there is none yet."""
+        """Store and return the pending query's result, if it is ready."""
         if self._pending_query is None or not (wait or self._pending_query.done()):
             return None
         status = self._with_state_times(self._pending_query.result())
@@ -151,22 +151,25 @@ class StatusPoller:
         return status
 
     def _with_state_times(self, status: ClusterStatus) -> ClusterStatus:
-        """Update the time at which each task entered its state, and return ``status`` with these times in its jobs."""
+        """Track when each task entered its state, and add that to ``status``."""
         if status.problem:
             return status
-        previous, self._task_states = self._task_states, {}
+        previous = self._task_states
+        self._task_states = {}
 
         def with_time(job: Job) -> Job:
-            """Return a copy of ``job`` and of its group's other tasks with ``state_since`` set, and store that time."""
+            """Set and remember ``state_since`` for all tasks of the job's group."""
             key = job.name, job.state
-            since = self._task_states[key] = previous.get(key, status.queried_at)
-            duplicates, ended = tuple(map(with_time, job.duplicates)), tuple(map(with_time, job.ended))
+            since = previous.get(key, status.queried_at)
+            self._task_states[key] = since
+            duplicates = tuple(map(with_time, job.duplicates))
+            ended = tuple(map(with_time, job.ended))
             return replace(job, state_since=since, duplicates=duplicates, ended=ended)
 
         return status._replace(jobs=[with_time(job) for job in status.jobs])
 
     def confirm_or_request_refresh(self, t: float) -> bool:
-        """Return True if the status was fresh at time ``t``, or else make the next query bypass the cache."""
+        """Return True if the status was fresh at ``t``. Otherwise, the next query bypasses the cache."""
         self._needs_fresh_status = t - self._confirmed_at > FAST_POLL_INTERVAL_SECONDS
         return not self._needs_fresh_status
 

@@ -54,17 +54,17 @@ class Advice:
             return "the guardian will restart it as soon as all logs can be read"
         return "the guardian will restart it"
 
-    def for_lost_group(self, group: GroupStatus) -> str:
-        """Explain why a lost group requires a user, or return "" if it is restarted automatically."""
+    def for_lost_group(self, group: GroupStatus) -> str | None:
+        """Explain why a lost group requires a user, or return None."""
         snapshot = self.snapshot
         attempt = group.latest_attempt
         if snapshot.slurm.has_guardian or attempt.restarts_in_place:
-            return ""
+            return None
 
         requested_requeue = group.requeue_requested_at >= attempt.launched_at > 0
         is_queued = any(job.state in ("PENDING", "COMPLETING") for job in snapshot.tasks_of(group))
         if requested_requeue or is_queued:
-            return ""
+            return None
         return f"{group.name} is lost and {_describe_missing_guardian(snapshot)}: run `{_guardian_command(snapshot)}`"
 
     def for_unexplained_stall(self) -> str:

@@ -40,8 +40,9 @@ def describe_slowdown(slowdown: Slowdown, now: float) -> str:
 
 
 def describe_cause(slowdown: Slowdown) -> str:
-    """Return a message that names the slow phase, its current and previous durations, and what to check."""
-    now, before = (f"{max(0.01, seconds):.2g} s" for seconds in (slowdown.now, slowdown.before))
+    """Describe the slow phase and what to check."""
+    now = _format_seconds(slowdown.now)
+    before = _format_seconds(slowdown.before)
     spent = f"{now} per step (previously {before})"
     group_label = "" if slowdown.replica is None else f"replica {slowdown.replica} on {slowdown.host}"
     if slowdown.part == "save":
@@ -50,5 +51,10 @@ def describe_cause(slowdown: Slowdown) -> str:
             "processes that use its memory"
         )
 
-    symptom, advice = (SINGLE_GROUP_MESSAGES if group_label else ALL_GROUPS_MESSAGES)[slowdown.part]
+    messages = ALL_GROUPS_MESSAGES if slowdown.replica is None else SINGLE_GROUP_MESSAGES
+    symptom, advice = messages[slowdown.part]
     return f"{group_label} {symptom.format(spent)}. {advice[0].upper()}{advice[1:]}".strip()
+
+
+def _format_seconds(seconds: float) -> str:
+    return f"{max(0.01, seconds):.2g} s"

@@ -39,7 +39,7 @@ Result = tuple[int, str]
 
 
 def is_rate_limited(result: Result) -> bool:
-    """Return True if the command failed and its output looks like a rate limit error, such as HTTP 429."""
+    """Return True if the command failed with a rate limit error."""
     exit_code, output = result
     return exit_code != 0 and RATE_LIMITED.search(output) is not None
 
@@ -47,35 +47,41 @@ def is_rate_limited(result: Result) -> bool:
 def send_all(
     command: str, alerts: Sequence[Mapping[str, str]], timeout: int, pool: ThreadPoolExecutor
 ) -> list[Future[Result]]:
-    """Run ``command`` for each alert, sleeping between alerts and retrying on rate limits, and return the futures.
+    """Run ``command`` for each alert, retrying on rate limits.
 
     Each future holds the ``(exit code, output)`` of an alert's last attempt. Slow commands may still be running.
     """
 
     def run(variables: Mapping[str, str]) -> Result:
-        """Run the command for one alert, copy its output to stdout, and return ``(exit code, output)``."""
+        """Run the command once, and copy its output to stdout."""
         exit_code, output = run_alert_command(command, variables, timeout)
         with ignore_errors(OSError):  # The disk may be full.
             os.write(sys.stdout.fileno(), output.encode(errors="replace"))
         return exit_code, output
 
+    def send(variables: Mapping[str, str]) -> Future[Result]:
+        """Start the command, and wait for it unless it is slow."""
+        attempt = pool.submit(run, variables)
+        wait([attempt], SLOW_COMMAND_SECONDS)
+        return attempt
+
     attempts: list[Future[Result]] = []
     for variables in alerts:
         if attempts:
             time.sleep(INTERVAL_SECONDS)
-        attempt = pool.submit(run, variables)
-        for delay in (*RETRY_DELAYS_SECONDS, None):
-            wait([attempt], SLOW_COMMAND_SECONDS)
-            if delay is None or not (attempt.done() and is_rate_limited(attempt.result())):
+        attempt = send(variables)
+        for delay in RETRY_DELAYS_SECONDS:
+            should_retry = attempt.done() and is_rate_limited(attempt.result())
+            if not should_retry:
                 break
             time.sleep(delay * random.uniform(1, 1.5))  # noqa: S311 - jitter
-            attempt = pool.submit(run, variables)
+            attempt = send(variables)
         attempts.append(attempt)
     return attempts
 
 
 def main() -> None:
-    """Send the batch of alerts that stdin describes as JSON, and exit with the code of the first failed command.
+    """Send the alerts that stdin describes as JSON. The exit code is that of the first failed command.
 
     Before sending, wait up to 5 minutes for the run's earlier batches.
     """
@@ -85,14 +91,19 @@ def main() -> None:
         with contextlib.ExitStack() as stack:
             with ignore_errors(OSError):  # Send the alerts even if the lock file cannot be created.
                 is_first = not lock_path.exists()
-                stack.enter_context(acquire_lock(lock_path, LOCK_TIMEOUT_SECONDS) or contextlib.nullcontext())
-                idle = time.time() - lock_path.stat().st_mtime
-                time.sleep(0 if is_first else min(max(INTERVAL_SECONDS - idle, 0), INTERVAL_SECONDS))
+                lock = acquire_lock(lock_path, LOCK_TIMEOUT_SECONDS)
+                if lock is not None:
+                    stack.enter_context(lock)
+                if not is_first:
+                    idle_seconds = max(0.0, time.time() - lock_path.stat().st_mtime)
+                    time.sleep(max(0.0, INTERVAL_SECONDS - idle_seconds))
             attempts = send_all(request["command"], request["alerts"], request["timeout"], pool)
             with ignore_errors(OSError):
                 os.utime(lock_path, (time.time(), time.time()))
         exit_codes = [attempt.result()[0] for attempt in attempts]
-    sys.exit(next((code if code > 0 else 128 - code for code in exit_codes if code), 0))
+    first_failure = next((code for code in exit_codes if code != 0), 0)
+    was_killed = first_failure < 0
+    sys.exit(128 - first_failure if was_killed else first_failure)
 
 
 if __name__ == "__main__":

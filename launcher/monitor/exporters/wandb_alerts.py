@@ -39,7 +39,7 @@ class WandbAlertQueue:
         self._run_name = run_name
         self._pending: list[Finding] = []
         self._sent_at: list[float] = []
-        self._title_counts = Counter[str]()
+        self._title_counts: Counter[str] = Counter()
 
     def add(self, alerts: Iterable[Finding]) -> None:
         self._pending.extend(alerts)
@@ -59,13 +59,13 @@ class WandbAlertQueue:
         return messages
 
     def pop_all(self) -> list[WandbMessage]:
-        """Return one message with all pending alerts, if there are any, regardless of the rate limit."""
+        """Merge all pending alerts into one message, ignoring the rate limit."""
         messages = [self._compose(self._pending)] if self._pending else []
         self._pending = []
         return messages
 
     def _compose(self, alerts: Sequence[Finding]) -> WandbMessage:
-        """Return a message with a line for each alert, and with the title and level of the most severe one."""
+        """Merge alerts under the title and level of the most severe one."""
         worst = min(alerts, key=lambda alert: list(LEVELS).index(alert.severity))
         title = f"{self._run_name}: {alert_title(worst)}"[:MAX_TITLE_LENGTH]
         self._title_counts[title] += 1
@@ -75,16 +75,19 @@ class WandbAlertQueue:
 
         line_length = max(MAX_TEXT_LENGTH // len(alerts) - 1, MAX_SUBJECT_LENGTH)
         text = "\n".join(alert.message[:line_length] for alert in alerts)
-        return WandbMessage(
-            title[: MAX_TITLE_LENGTH - len(suffix)] + suffix, text[:MAX_TEXT_LENGTH], LEVELS[worst.severity]
-        )
+        title = title[: MAX_TITLE_LENGTH - len(suffix)] + suffix
+        return WandbMessage(title, text[:MAX_TEXT_LENGTH], LEVELS[worst.severity])
 
 
 def alert_title(alert: Finding) -> str:
-    """Return a short title that names the alert's kind, its replica group and the affected file, node or GPU."""
+    """Return a short title with the alert's kind and subject."""
     if alert.kind == "replica_lost":
         return f"replica {alert.replica} is lost"
     if alert.kind == "replica_recovered":
         return f"replica {alert.replica} has recovered"
-    who = "" if alert.replica is None else f"replica {alert.replica}"
-    return " ".join(filter(None, [alert.kind, who, alert.what[-MAX_SUBJECT_LENGTH:]]))
+    words = [alert.kind]
+    if alert.replica is not None:
+        words.append(f"replica {alert.replica}")
+    if alert.what:
+        words.append(alert.what[-MAX_SUBJECT_LENGTH:])
+    return " ".join(words)

@@ -9,7 +9,6 @@ import re
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 
@@ -28,7 +27,8 @@ _ROTATION_SUFFIX = re.compile(r"(?:[.-]\d+)*(?:\.(?:gz|bz2|xz))?$")
 LARGE_RUN_GROUPS = 16
 #: Intervals between reads of a group's text logs in a large run, while the group is training and while it is not.
 #: These logs only help to explain a failure.
-TEXT_LOG_INTERVAL_SECONDS, FAILED_TEXT_LOG_INTERVAL_SECONDS = 60.0, 10.0
+TEXT_LOG_INTERVAL_SECONDS = 60.0
+FAILED_TEXT_LOG_INTERVAL_SECONDS = 10.0
 
 
 class LogFile:
@@ -89,19 +89,19 @@ class EventSource:
         """Whether the run directory contains the marker file of a finished run."""
         self.has_cancel_marker = False
         """Whether the run directory contains the marker file of a cancelled run."""
-        self._logs = [*logs]
+        self._logs = list(logs)
 
     @property
     def paths(self) -> list[Path]:
         return [log.path for log in self._logs]
 
     def forget_read_times(self) -> None:
-        """Make every log due for a read, because the times of earlier reads came from another machine's clock."""
+        """Make every log due. The times of earlier reads came from another machine's clock."""
         for log in self._logs:
             log.read_at = -math.inf
 
     def read_new_events(self, *, final: bool, training: Collection[int] | None = None) -> Iterator[Event]:
-        """Yield all files' new events in rough time order, storing errors in ``read_errors`` instead of raising them.
+        """Yield all new events in rough time order. Errors are stored in ``read_errors``.
 
         Args:
             final: Also yield the lighthouse events that would otherwise wait for the next quorum, such as the latest
@@ -117,10 +117,9 @@ class EventSource:
         yield from heapq.merge(*(log.events(self.read_errors) for log in logs), key=attrgetter("t"))
         self._validate_files()
         if final:
-            readers = (log.reader for log in self._logs)
-            yield from chain(
-                *(reader.trailing_events() for reader in readers if isinstance(reader, LighthouseLogParser))
-            )
+            for log in self._logs:
+                if isinstance(log.reader, LighthouseLogParser):
+                    yield from log.reader.trailing_events()
 
     def _discover_files(self) -> None:
         """Do nothing. Subclasses override this hook to update the list of log files before each read."""
@@ -130,7 +129,7 @@ class EventSource:
 
 
 def _is_due(log: LogFile, training: Collection[int]) -> bool:
-    """Return True if a log of a large run should be read now, given the groups that are training."""
+    """Return True if a large run's log should be read now."""
     if log.replica is None:
         return True
     interval = TEXT_LOG_INTERVAL_SECONDS if log.replica in training else FAILED_TEXT_LOG_INTERVAL_SECONDS
@@ -154,7 +153,7 @@ class RunDirSource(EventSource):
         """The previous listing."""
 
     def _discover_files(self) -> None:
-        """Add new logs (rotated ones only in the first listing), drop deleted ones, and check the marker files.
+        """Update the list of logs, and check the marker files.
 
         If the run directory cannot be listed, the error is stored in ``read_errors`` and nothing else changes.
         """
@@ -170,22 +169,24 @@ class RunDirSource(EventSource):
         self.has_cancel_marker = CANCELLED_FILE in names
         self._logs = [log for log in self._logs if log.path.name in names]  # Drop deleted files.
 
-        new = names - (self._names or set())
+        new = names
         if self._names is not None:  # A newly rotated log was already read under its original name.
-            new = {name for name in new if name == unrotated_name(name)}
+            new = {name for name in names - self._names if name == unrotated_name(name)}
         self._names = names
-        logs = (_make_log_file(self._folder / name) for name in sorted(new, key=_log_sort_key))
-        self._logs += filter(None, logs)
+        for name in sorted(new, key=_log_sort_key):
+            log = _make_log_file(self._folder / name)
+            if log is not None:
+                self._logs.append(log)
 
 
 def _log_sort_key(name: str) -> tuple[int, str, bool]:
-    """Return a key that sorts log names by length, then alphabetically, with rotated parts before the current file."""
+    """Sort logs in numeric order, with rotated parts first."""
     base_name = unrotated_name(name)
     return len(base_name), base_name, name == base_name
 
 
 def _make_log_file(path: Path) -> LogFile | None:
-    """Return a `LogFile` with the parser that the file name calls for, or None if the file is not a log."""
+    """Choose a parser by file name. Returns None if the file is not a log."""
     base_name = unrotated_name(path.name)
     if base_name.startswith("lighthouse."):
         return LogFile(path, None if base_name.endswith(".jsonl") else LighthouseLogParser())
@@ -210,6 +211,6 @@ def is_event_log(path: Path) -> bool:
 
 
 def replica_from_filename(path: Path) -> int | None:
-    """Return the replica group number from an array task's log name, such as 3 for ``tft-12_3.err``, or None."""
+    """Return a log's group number, such as 3 for ``tft-12_3.err``."""
     number = re.search(r"_(\d+)\.\w+$", unrotated_name(path.name))
     return int(number[1]) if number else None

@@ -12,7 +12,8 @@ from launcher.monitor.state.run_state import RunState
 from launcher.run.directory import RunDir
 
 #: A log's tail is searched in blocks of this size, and in at most this many blocks.
-BLOCK_BYTES, MAX_TAIL_BLOCKS = 1 << 16, 256
+BLOCK_BYTES = 1 << 16
+MAX_TAIL_BLOCKS = 256
 
 
 class FailureLog(NamedTuple):
@@ -23,7 +24,7 @@ class FailureLog(NamedTuple):
 
 
 def locate_rank_log(run: RunDir, recorded_path: str) -> Path | None:
-    """Return the rank log that an event names, even if the run directory was moved, or None if it does not exist."""
+    """Find a recorded rank log, even if the run directory was moved."""
     recorded = Path(recorded_path)
     replica, _, attempt = recorded.parent.name.partition(".")
     if not (replica.isdecimal() and attempt.isdecimal()):
@@ -33,27 +34,29 @@ def locate_rank_log(run: RunDir, recorded_path: str) -> Path | None:
 
 
 def find_latest_failure(run: RunDir, state: RunState) -> FailureLog | None:
-    """Return the group and log of the latest unplanned failure, including one during startup, or None without any."""
-    failures: list[tuple[float, int, list[Evidence]]] = [
-        (incident.first_symptom_at, incident.replica, incident.evidence)
-        for incident in state.incidents
-        if incident.replica is not None and not incident.is_planned
-    ]
+    """Find the latest unplanned failure, including one during startup."""
+    failures: list[tuple[float, int, list[Evidence]]] = []
+    for incident in state.incidents:
+        if incident.replica is not None and not incident.is_planned:
+            failures.append((incident.first_symptom_at, incident.replica, incident.evidence))
     for group in state.groups.values():  # A group that fails before it trains has no incident until its next launch.
-        if exits := [item for item in group.latest_attempt.evidence if item.log_path]:
+        exits = [item for item in group.latest_attempt.evidence if item.log_path]
+        if exits:
             failures.append((exits[-1].t, group.replica, exits))
     if not failures:
         return None
     _, replica, evidence = max(failures, key=lambda failure: failure[0])
     with_log = sorted((item for item in evidence if item.log_path), key=lambda item: item.t)
-    return FailureLog(replica, locate_rank_log(run, with_log[-1].log_path) if with_log else None)
+    path = locate_rank_log(run, with_log[-1].log_path) if with_log else None
+    return FailureLog(replica, path)
 
 
 def find_rank_log(run: RunDir, state: RunState, replica: int, rank: int, attempt: int | None) -> Path:
-    """Return a rank's log in ``attempt`` or else in the latest attempt that has one, or raise UsageError."""
+    """Return a rank's log, or raise UsageError. The default is the latest attempt that has one."""
     attempts = [attempt] if attempt else range(state.groups[replica].attempt, 0, -1)
     for number in attempts:
-        if os.path.isfile(path := run.rank_log_dir(replica, number) / f"{rank}.log"):
+        path = run.rank_log_dir(replica, number) / f"{rank}.log"
+        if os.path.isfile(path):
             return path
     which = f"attempt {attempt} of replica {replica}" if attempt else f"replica {replica}"
     raise UsageError(f"{which} has no log for rank {rank}; omit --rank and --attempt to see the group's log")
@@ -66,9 +69,11 @@ def read_tail(path: Path, lines: int) -> tuple[list[str], int]:
         blocks: list[bytes] = []
         newlines = 0
         while start and newlines <= lines and len(blocks) < MAX_TAIL_BLOCKS:
-            end, start = start, max(0, start - BLOCK_BYTES)
+            end = start
+            start = max(0, end - BLOCK_BYTES)
             file.seek(start)
             blocks.append(file.read(end - start))
             newlines += blocks[-1].count(b"\n")
     text = b"".join(reversed(blocks)).decode(errors="replace")
-    return (text.splitlines()[-lines:] if lines else []), size
+    tail = text.splitlines()[-lines:] if lines else []
+    return tail, size

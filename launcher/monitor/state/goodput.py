@@ -20,7 +20,8 @@ BINS_PER_DOUBLING = 4
 #: A step that takes more than about twice the median is a pause, and does not count toward the healthy step time.
 OUTLIER_BINS = BINS_PER_DOUBLING
 #: An unexplained pause counts as an undetected hang if it lasts both this many seconds and this many steps.
-HANG_SECONDS, HANG_STEPS = 2.0, 5.0
+HANG_SECONDS = 2.0
+HANG_STEPS = 5.0
 #: Number of recent commits from which the current speed is measured.
 CURRENT_SPEED_COMMITS = 10
 
@@ -139,7 +140,7 @@ class GoodputLedger:
             self.recent_commits = deque([(self.last_commit, step)], maxlen=CURRENT_SPEED_COMMITS)
 
     def record_step(self, t: float, step: int, context: IntervalContext, batch_fraction: float = 1.0) -> None:
-        """Book the time since the previous commit, given that the run has completed ``step`` steps at time ``t``.
+        """Book the time since the previous commit. The run has completed ``step`` steps at time ``t``.
 
         ``batch_fraction`` is the mean size of the steps since that commit, relative to a full batch.
         """
@@ -152,7 +153,8 @@ class GoodputLedger:
 
         start, previous = self.recent_commits[-1]
         t = max(t, start)  # The clocks of two nodes may differ.
-        steps, new_steps = step - previous, max(0, step - self.highest_step)
+        steps = step - previous
+        new_steps = max(0, step - self.highest_step)
         losses = _split_pause(start, t, steps * batch_fraction * account.step_seconds, context)
         for loss, seconds in losses.items():
             self.lost[loss] += seconds
@@ -161,19 +163,21 @@ class GoodputLedger:
         self.lost[TimeLoss.REPEATED_WORK] += stepping * (steps - new_steps) / steps
         account.seconds += stepping * new_steps / steps
         account.new_steps += new_steps * batch_fraction
-        if t > start and not (losses and context.incidents):
+        was_interrupted = bool(losses and context.incidents)
+        if t > start and not was_interrupted:
             times = account.complete if context.active >= context.size else account.incomplete
             times.add(steps, (t - start) / batch_fraction)
         self.recent_commits.append((t, step))
         self.highest_step = max(self.highest_step, step)
 
     def split(self, now: float, context: IntervalContext) -> TimeSplit | None:
-        """Split the wall time up to ``now``, or return None if no step time has been measured yet."""
+        """Split the wall time up to ``now``. Returns None until a step time has been measured."""
         step_seconds = [account.step_seconds for account in self.accounts.values()]
         if self.last_commit is None or not any(step_seconds):
             return None
         lost = dict(self.lost)
-        first_step = min(lost[TimeLoss.STARTUP], next(filter(None, step_seconds)))
+        initial_step_seconds = next(seconds for seconds in step_seconds if seconds)
+        first_step = min(lost[TimeLoss.STARTUP], initial_step_seconds)
         lost[TimeLoss.STARTUP] -= first_step
 
         useful = first_step
@@ -191,29 +195,34 @@ class GoodputLedger:
         return TimeSplit(useful, lost) if useful else None
 
     def normal_step_seconds(self, size: int) -> float:
-        """Return the step time of the healthy run with ``size`` replica groups, or 0 if it has not been measured."""
+        """Return the healthy step time with ``size`` groups, or 0 if unknown."""
         return self.accounts[size].complete.typical() if size in self.accounts else 0.0
 
     def commits_since(self, since: float) -> list[tuple[float, int]]:
-        """Return those of `recent_commits` that are not older than ``since``, but at least the last two."""
+        """Return the recent commits from ``since`` on. The last two are always included."""
         commits = list(self.recent_commits)
         return [commit for commit in commits[:-2] if commit[0] >= since] + commits[-2:]
 
     def current_speed(self, now: float, since: float) -> float | None:
-        """Return the steps per second of the latest commits after ``since``, or None with fewer than two commits.
+        """Return the steps per second after ``since``, or None if unknown.
 
         The last two commits are always used. If the next step is overdue, the speed falls as time passes.
         """
         commits = self.commits_since(since)
-        if len(commits) < 2 or commits[-1][0] <= commits[0][0]:
+        if len(commits) < 2:
             return None
-        steps, seconds = commits[-1][1] - commits[0][1], commits[-1][0] - commits[0][0]
-        overdue = max(0.0, now - commits[-1][0] - 2 * seconds / steps)
+        first_time, first_step = commits[0]
+        last_time, last_step = commits[-1]
+        if last_time <= first_time:
+            return None
+        steps = last_step - first_step
+        seconds = last_time - first_time
+        overdue = max(0.0, now - last_time - 2 * seconds / steps)
         return steps / (seconds + overdue)
 
 
 def _split_pause(start: float, end: float, expected: float, context: IntervalContext) -> dict[TimeLoss, float]:
-    """Attribute the part of an interval that exceeds its ``expected`` duration to detection, restart and heal.
+    """Attribute the time beyond ``expected`` to detection, restart and heal.
 
     The result is empty if the interval only contains steps, however slow, or a pause that a group announced.
     """
@@ -224,12 +233,16 @@ def _split_pause(start: float, end: float, expected: float, context: IntervalCon
     def first_in_interval(times: Iterable[float | None]) -> float | None:
         return min((t for t in times if t is not None and start < t <= end), default=None)
 
-    incidents = context.incidents
-    detected_at = first_in_interval(t for each in incidents for t in (each.detected_at, each.ended_at, each.opened_at))
-    rejoined_at = first_in_interval(each.rejoined_at for each in incidents)
+    detection_times = []
+    for incident in context.incidents:
+        detection_times += [incident.detected_at, incident.ended_at, incident.opened_at]
+    detected_at = first_in_interval(detection_times)
+    rejoined_at = first_in_interval(incident.rejoined_at for incident in context.incidents)
     if detected_at is None and rejoined_at is None:
         is_hang = expected and pause_end - start > max(HANG_SECONDS, HANG_STEPS * expected)
-        return {TimeLoss.DETECTION: pause_end - start} if is_hang and not context.was_busy else {}
+        if is_hang and not context.was_busy:
+            return {TimeLoss.DETECTION: pause_end - start}
+        return {}
 
     if detected_at is None:  # The other groups were training, and paused only for the heal.
         return {TimeLoss.HEAL: pause_end - start}

@@ -25,7 +25,7 @@ class TrainingProgress:
     """Completion time and number of each recent step."""
 
     def record_step(self, t: float, step: int) -> None:
-        """Add a speed sample and drop expired ones, ignoring a step or time that is not later than the previous one."""
+        """Add a speed sample for a new step, and drop expired ones."""
         if self.step_times:
             latest_t, latest_step = self.step_times[-1]
             if step <= latest_step or t <= latest_t:
@@ -41,7 +41,8 @@ class TrainingProgress:
         A step that is not later than the previous one is ignored. The exception is step 0, which means that the step is
         unknown.
         """
-        if self.loss is not None and step <= self.loss[0] and step:  # Step 0 means that the step is unknown.
+        is_old_step = self.loss is not None and step <= self.loss[0]
+        if is_old_step and step != 0:
             return
         self.loss = step, loss
         self.loss_trend.add(step, loss)
@@ -53,7 +54,7 @@ class TrainingProgress:
 
     @property
     def steps_per_second(self) -> float | None:
-        """The recent average speed including all delays, or None if there are fewer than two samples."""
+        """The recent average speed including all delays, or None if unknown."""
         if len(self.step_times) < 2:
             return None
         first_time, first_step = self.step_times[0]

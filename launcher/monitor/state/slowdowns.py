@@ -19,10 +19,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 #: Sampling interval at the start of a run, and the limit to which it grows within half an hour.
-MIN_SAMPLE_INTERVAL_SECONDS, MAX_SAMPLE_INTERVAL_SECONDS = 10.0, 60.0
-#: Number of recent samples that are compared with the baseline, and the baseline's maximum size (about an hour). The
-#: baseline must contain at least `RECENT_SAMPLES` samples.
-RECENT_SAMPLES, MAX_BASELINE_SAMPLES = 6, 60
+MIN_SAMPLE_INTERVAL_SECONDS = 10.0
+MAX_SAMPLE_INTERVAL_SECONDS = 60.0
+#: Number of recent samples that are compared with the baseline, which must contain at least as many.
+RECENT_SAMPLES = 6
+#: The baseline's maximum size, which is about an hour.
+MAX_BASELINE_SAMPLES = 60
 #: Samples to discard after the quorum changes, because they may cover steps from before the change.
 WARMUP_SAMPLES = 2
 #: Relative increase in step time that every recent sample must exceed. It is scaled up early in a run.
@@ -38,7 +40,10 @@ SLOW_NETWORK_FACTOR = 3.0
 MAX_BASELINES = 8
 #: Saves are slow if `SAVE_WINDOW` consecutive saves each exceed the baseline by both the factor and the delay, and the
 #: extra time is at least the given fraction of the elapsed time.
-SAVE_WINDOW, SLOW_SAVE_FACTOR, MIN_SAVE_DELAY_SECONDS, MIN_SAVE_COST_FRACTION = 3, 2.0, 1.0, 0.05
+SAVE_WINDOW = 3
+SLOW_SAVE_FACTOR = 2.0
+MIN_SAVE_DELAY_SECONDS = 1.0
+MIN_SAVE_COST_FRACTION = 0.05
 
 
 class StepTimeSample(NamedTuple):
@@ -65,9 +70,17 @@ class StepTimeSample(NamedTuple):
     def from_event(
         cls, host: str, seconds: Mapping[str, float], delayed: float | None, sends: float | None
     ) -> StepTimeSample:
-        """Build a sample from a ``weights`` event, where ``delayed`` is the CPU wait and ``sends`` the send rate."""
-        read, compute, other, exchange = (float(seconds[part]) for part in ("read", "compute", "other", "exchange"))
-        return cls(host, read, compute, other, exchange, delayed or 0.0, sends or math.nan, host)
+        """Build a sample from the fields of a ``weights`` event."""
+        return cls(
+            host=host,
+            read=float(seconds["read"]),
+            compute=float(seconds["compute"]),
+            other=float(seconds["other"]),
+            exchange=float(seconds["exchange"]),
+            cpu_wait=delayed or 0.0,
+            send_rate=sends or math.nan,
+            slowest_sender=host,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,17 +97,16 @@ class TimingSample:
 
     @property
     def step(self) -> float:
-        """The step time in seconds without saves: the slowest group's local work plus the gradient exchange."""
+        """The step time in seconds, without saves."""
         return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
-        """Return the fraction by which a group lengthens the step because it is slower than the median group.
+        """Return the fraction by which a slower-than-median group lengthens the step.
 
         A delay of at most `MIN_STEP_DELAY_SECONDS` counts as 0.
         """
-        extra = self.groups[replica].local_seconds - statistics.median_low(
-            timing.local_seconds for timing in self.groups.values()
-        )
+        median = statistics.median_low(timing.local_seconds for timing in self.groups.values())
+        extra = self.groups[replica].local_seconds - median
         return extra / (self.step - extra) if extra > MIN_STEP_DELAY_SECONDS else 0.0
 
 
@@ -118,7 +130,7 @@ class Slowdown(NamedTuple):
 
 
 def slowest_rank_timing(timings: Iterable[StepTimeSample]) -> StepTimeSample:
-    """Return the timing of the rank with the most read and CPU wait time, combined with the group's lowest send rate.
+    """Return the slowest rank's timing, with the group's lowest send rate.
 
     The other ranks measure their wait for that rank as compute time, so their timings would hide the cause.
     """
@@ -131,18 +143,23 @@ def slowest_rank_timing(timings: Iterable[StepTimeSample]) -> StepTimeSample:
 def median_sample(samples: Sequence[TimingSample]) -> TimingSample:
     """Return the per-group medians of samples that all cover the same replica groups."""
     latest = samples[-1]
-    return TimingSample(
-        latest.t, {replica: _median_timing([each.groups[replica] for each in samples]) for replica in latest.groups}
-    )
+    medians = {}
+    for replica in latest.groups:
+        medians[replica] = _median_timing([sample.groups[replica] for sample in samples])
+    return TimingSample(latest.t, medians)
 
 
 def _median_timing(timings: Sequence[StepTimeSample]) -> StepTimeSample:
-    """Return the median of each numeric field, ignoring unknown send rates, with the last sample's host names."""
-    _, *columns, speeds, _ = zip(*timings, strict=True)
-    known = [speed for speed in speeds if not math.isnan(speed)]
-    sends = statistics.median(known) if known else math.nan
-    read, compute, other, exchange, delayed = map(statistics.median, columns)
-    return StepTimeSample(timings[-1].host, read, compute, other, exchange, delayed, sends, timings[-1].slowest_sender)
+    """Return the median of each measurement, with the latest host names."""
+    send_rates = [timing.send_rate for timing in timings if not math.isnan(timing.send_rate)]
+    return timings[-1]._replace(
+        read=statistics.median(timing.read for timing in timings),
+        compute=statistics.median(timing.compute for timing in timings),
+        other=statistics.median(timing.other for timing in timings),
+        exchange=statistics.median(timing.exchange for timing in timings),
+        cpu_wait=statistics.median(timing.cpu_wait for timing in timings),
+        send_rate=statistics.median(send_rates) if send_rates else math.nan,
+    )
 
 
 def _percentile_90(values: Iterable[float]) -> float:
@@ -153,13 +170,14 @@ def _percentile_90(values: Iterable[float]) -> float:
 def candidate_slowdowns(
     baseline: Sequence[TimingSample], recent: Sequence[TimingSample]
 ) -> Iterator[tuple[Slowdown, list[float]]]:
-    """Yield the possible causes of a slowdown, each with the relative slowdown that it shows in every recent sample.
+    """Yield each possible cause, with its relative slowdown in every recent sample.
 
     The most specific cause comes first: the slowest group, then a group with a slow network, then all groups. The first
     and last are yielded even if nothing is slow, so the caller must compare the values with a threshold. The caller
     must also set ``since``, which is 0.
     """
-    before, now = median_sample(baseline), median_sample(recent)
+    before = median_sample(baseline)
+    now = median_sample(recent)
     slower = now.step / (before.step or now.step or 1.0) - 1
 
     slowest = max(now.groups, key=lambda replica: now.groups[replica].local_seconds)
@@ -169,7 +187,8 @@ def candidate_slowdowns(
     yield single_group, [sample.relative_delay(slowest) - limit for sample in recent]
 
     exchange = Slowdown(0.0, "exchange", before.exchange, now.exchange, slower)
-    if (slow_sender := _find_slow_sender(before, now)) is not None:
+    slow_sender = _find_slow_sender(before, now)
+    if slow_sender is not None:
         slow_network = exchange._replace(replica=slow_sender, host=now.groups[slow_sender].slowest_sender)
         yield slow_network, [(sample.exchange - before.exchange) / (before.step or 1.0) for sample in recent]
 
@@ -181,18 +200,21 @@ def candidate_slowdowns(
 
 
 def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str, float, float]:
-    """Return the local phase that grew most ("processors" if CPU waits explain it) and its old and new seconds.
+    """Return the local phase that grew most, with its old and new seconds.
 
     The phase is ``processors`` instead of ``compute`` if waiting for CPUs explains over a third of the increase.
     """
     part = max(("read", "compute", "other"), key=lambda part: getattr(now, part) - getattr(before, part))
-    baseline_seconds, seconds = getattr(before, part), getattr(now, part)
-    is_delayed = part == "compute" and now.cpu_wait - before.cpu_wait > (seconds - baseline_seconds) / 3
-    return "processors" if is_delayed else part, baseline_seconds, seconds
+    baseline_seconds = getattr(before, part)
+    seconds = getattr(now, part)
+    waits_for_cpus = now.cpu_wait - before.cpu_wait > (seconds - baseline_seconds) / 3
+    if part == "compute" and waits_for_cpus:
+        part = "processors"
+    return part, baseline_seconds, seconds
 
 
 def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
-    """Return the number of the group whose network has become much slower than the others', or None.
+    """Return the group whose network has become much slower, or None.
 
     Only the group with the lowest send rate is considered. Both the other groups' median rate and its own rate in
     ``before`` must be more than `SLOW_NETWORK_FACTOR` times its current rate.
@@ -202,7 +224,9 @@ def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
         return None
     slowest = min(sends, key=lambda replica: sends[replica])
     others = statistics.median(speed for replica, speed in sends.items() if replica != slowest)
-    return slowest if SLOW_NETWORK_FACTOR * sends[slowest] < min(others, before.groups[slowest].send_rate) else None
+    normal_rate = min(others, before.groups[slowest].send_rate)
+    is_slow = SLOW_NETWORK_FACTOR * sends[slowest] < normal_rate
+    return slowest if is_slow else None
 
 
 @dataclass(slots=True)
@@ -215,7 +239,7 @@ class SlowSaveDetector:
     """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
-        """Record a save, and return a `Slowdown` if the last three saves were all much slower than the baseline.
+        """Record a save, and return a `Slowdown` if the last three were slow.
 
         Also updates the baseline. Each of the three saves must take at least twice the baseline and exceed it by
         `MIN_SAVE_DELAY_SECONDS`, and their extra time must be at least `MIN_SAVE_COST_FRACTION` of the elapsed time.
@@ -226,9 +250,9 @@ class SlowSaveDetector:
         before = self.baseline_seconds
         if len(durations) == SAVE_WINDOW:
             self.baseline_seconds = min(before, max(durations))
-        if len(self.recent_saves) <= SAVE_WINDOW or min(durations) < max(
-            SLOW_SAVE_FACTOR * before, before + MIN_SAVE_DELAY_SECONDS
-        ):
+        has_enough_saves = len(self.recent_saves) > SAVE_WINDOW
+        slow_seconds = max(SLOW_SAVE_FACTOR * before, before + MIN_SAVE_DELAY_SECONDS)
+        if not has_enough_saves or min(durations) < slow_seconds:
             return None
 
         median_seconds = statistics.median(durations)
@@ -272,11 +296,15 @@ class SlowdownDetector:
         return len(self._baselines.get(self._members, ())) >= RECENT_SAMPLES
 
     def reportable_slowdowns(self, now: float) -> list[Slowdown]:
-        """Return the current slowdowns, omitting one that no single group causes during its first 30 minutes."""
-        slowdowns = [each for each in (self.step_slowdown, self.save_slowdown) if each is not None]
-        return [
-            each for each in slowdowns if each.replica is not None or now - each.since > GLOBAL_SLOWDOWN_GRACE_SECONDS
-        ]
+        """Return the slowdowns that one group causes or that have lasted."""
+        reportable = []
+        for slowdown in (self.step_slowdown, self.save_slowdown):
+            if slowdown is None:
+                continue
+            has_lasted = now - slowdown.since > GLOBAL_SLOWDOWN_GRACE_SECONDS
+            if slowdown.replica is not None or has_lasted:
+                reportable.append(slowdown)
+        return reportable
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> None:
         """Record a checkpoint save, and set or clear `save_slowdown`."""
@@ -297,11 +325,13 @@ class SlowdownDetector:
             self.step_slowdown = None
 
         self._reports.setdefault(replica, {})[rank] = timing
-        if t < self._next_sample_at or not current_members or not current_members <= self._reports.keys():
+        if t < self._next_sample_at:
             return
-        sample = TimingSample(
-            t, {member: slowest_rank_timing(self._reports[member].values()) for member in current_members}
-        )
+        all_have_reported = bool(current_members) and current_members <= self._reports.keys()
+        if not all_have_reported:
+            return
+        timings = {member: slowest_rank_timing(self._reports[member].values()) for member in current_members}
+        sample = TimingSample(t, timings)
         self._reports = {}
         if self._warmup_remaining:
             self._warmup_remaining -= 1
@@ -311,29 +341,32 @@ class SlowdownDetector:
         self._next_sample_at = t + self._sample_interval(t)
 
     def _sample_interval(self, t: float) -> float:
-        """Return the sampling interval, which grows from 10 to 60 seconds as the groups keep training together."""
+        """Return the sampling interval, which grows while the groups train together."""
         return min(max(MIN_SAMPLE_INTERVAL_SECONDS, (t - self._started_at) / 24), MAX_SAMPLE_INTERVAL_SECONDS)
 
     def _add_sample(self, latest: TimingSample) -> None:
-        """Add a sample and update `step_slowdown`, growing the baseline unless it is full or a single group is slow.
+        """Add a sample and update `step_slowdown`. The oldest recent sample may move to the baseline."""
+        baseline = self._select_baseline()
+        had_slow_group = self.step_slowdown is not None and self.step_slowdown.replica is not None
+        may_extend_baseline = len(baseline) < MAX_BASELINE_SAMPLES and not had_slow_group
+        if len(self._recent_samples) == RECENT_SAMPLES and may_extend_baseline:
+            baseline.append(self._recent_samples[0])
+        self._recent_samples.append(latest)
 
-        The baseline receives the oldest recent sample. Detection requires `RECENT_SAMPLES` baseline samples and as many
-        recent ones. The recent samples are discarded when a slow group recovers, and only `MAX_BASELINES` baselines are
-        kept.
-        """
+        has_enough_samples = len(baseline) >= RECENT_SAMPLES and len(self._recent_samples) == RECENT_SAMPLES
+        if not has_enough_samples:
+            return
+        self.step_slowdown = self._detect_slowdown(baseline)
+        if had_slow_group and self.step_slowdown is None:
+            self._recent_samples.clear()  # Keep the slow samples out of the baseline.
+
+    def _select_baseline(self) -> list[TimingSample]:
+        """Return the current groups' baseline, and evict the least recently used ones."""
         baseline = self._baselines.pop(self._members, [])
         self._baselines[self._members] = baseline
         for oldest in list(self._baselines)[:-MAX_BASELINES]:
             del self._baselines[oldest]
-
-        may_extend_baseline = self.step_slowdown is None or self.step_slowdown.replica is None
-        if len(self._recent_samples) == RECENT_SAMPLES and len(baseline) < MAX_BASELINE_SAMPLES and may_extend_baseline:
-            baseline.append(self._recent_samples[0])
-        self._recent_samples.append(latest)
-        if len(baseline) >= RECENT_SAMPLES and len(self._recent_samples) == RECENT_SAMPLES:
-            self.step_slowdown = self._detect_slowdown(baseline)
-            if self.step_slowdown is None and not may_extend_baseline:
-                self._recent_samples.clear()  # Keep the slow samples out of the baseline.
+        return baseline
 
     def _detect_slowdown(self, baseline: Sequence[TimingSample]) -> Slowdown | None:
         """Compare the recent samples with ``baseline``, and return the most specific slowdown found, or None.
@@ -342,12 +375,12 @@ class SlowdownDetector:
         short. A known slowdown of one group remains in effect until its median drops to half of `SLOWDOWN_THRESHOLD`.
         """
         before = self.step_slowdown
-        needed = SLOWDOWN_THRESHOLD * math.cbrt(
-            MAX_SAMPLE_INTERVAL_SECONDS / self._sample_interval(self._recent_samples[-1].t)
-        )
+        interval = self._sample_interval(self._recent_samples[-1].t)
+        needed = SLOWDOWN_THRESHOLD * math.cbrt(MAX_SAMPLE_INTERVAL_SECONDS / interval)
         for slowdown, slower in candidate_slowdowns(baseline, self._recent_samples):
             is_known = before is not None and (before.part, before.replica) == (slowdown.part, slowdown.replica)
             persists = is_known and slowdown.replica is not None and statistics.median(slower) > SLOWDOWN_THRESHOLD / 2
             if min(slower) > needed or persists:
-                return slowdown._replace(since=before.since if before and is_known else self._recent_samples[0].t)
+                since = before.since if before and is_known else self._recent_samples[0].t
+                return slowdown._replace(since=since)
         return None

@@ -29,14 +29,15 @@ class WeightLedger:
     """The latest reported step of each (replica group, rank)."""
 
     def add(self, replica: int, step: int, rank: int, digest: str, quorum_id: int | None = None) -> bool:
-        """Record a hash, drop old or rolled-back ones, and return True only if it reveals a new mismatch.
+        """Record a hash, and return True if it reveals a new mismatch.
 
         Only the members of one quorum must agree. Groups that trained a step separately heal when they meet.
         """
-        if step < self._latest_steps.get((replica, rank), step):
-            # The group rolled back, so this rank's hashes from this step onward are obsolete.
-            for later in [known for known in self._hashes if known >= step]:
-                self._hashes[later].pop(rank, None)
+        has_rolled_back = step < self._latest_steps.get((replica, rank), step)
+        if has_rolled_back:  # This rank's hashes from this step onward are obsolete.
+            for known_step, by_rank in self._hashes.items():
+                if known_step >= step:
+                    by_rank.pop(rank, None)
         self._latest_steps[replica, rank] = step
 
         known = self._hashes.setdefault(step, {}).setdefault(rank, {})
@@ -49,6 +50,10 @@ class WeightLedger:
             del self._hashes[oldest]
 
         digests = [other for quorum, other in known.values() if quorum == quorum_id]
+        return self._update_mismatch(step, rank, digests, quorum_id)
+
+    def _update_mismatch(self, step: int, rank: int, digests: list[str], quorum_id: int | None) -> bool:
+        """Compare one quorum's hashes, and return True for a new mismatch."""
         if len(set(digests)) > 1:
             is_new = self.current_mismatch is None
             self.current_mismatch = self.current_mismatch or (step, rank)
@@ -57,7 +62,8 @@ class WeightLedger:
             return is_new
 
         is_later_quorum = (quorum_id or 0) > (self._mismatch_quorum_id or 0)
-        if self.current_mismatch and self.current_mismatch[1] == rank and is_later_quorum and len(digests) > 1:
+        is_mismatched_rank = self.current_mismatch is not None and self.current_mismatch[1] == rank
+        if is_mismatched_rank and is_later_quorum and len(digests) > 1:
             self.current_mismatch = None
         return False
 
@@ -66,11 +72,13 @@ class WeightLedger:
         self._hashes = {step: hashes for step, hashes in self._hashes.items() if step < first_step}
 
     def latest_fingerprint(self) -> tuple[str, int] | None:
-        """Return ``(combined hash of all ranks, step)`` for the latest step that one group fully reported, or None."""
+        """Return the combined hash and number of the latest fully reported step."""
         for step, ranks in sorted(self._hashes.items(), reverse=True):
             if not ranks or len(ranks) != self.ranks:
                 continue
-            if complete_groups := set.intersection(*map(set, ranks.values())):
+            groups_by_rank = [set(by_group) for by_group in ranks.values()]
+            complete_groups = set.intersection(*groups_by_rank)
+            if complete_groups:
                 group = min(complete_groups)
                 return fingerprint(ranks[rank][group][1] for rank in sorted(ranks)), step
         return None

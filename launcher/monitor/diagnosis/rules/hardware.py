@@ -11,13 +11,15 @@ from launcher.monitor.state.snapshot import Snapshot
 
 
 def check_gpu_errors(snapshot: Snapshot) -> Iterator[Finding]:
-    """Yield a finding for each harmful Xid of the last ten minutes, unless its group recovered or the run finished."""
+    """Report recent harmful Xids from which the group has not recovered."""
     if snapshot.state.reached_last_step:
         return
 
     for replica, group in snapshot.state.groups.items():
-        loss = snapshot.state.last_incident.get(replica)
-        recovered_at = (loss and loss.recovered_at) or 0.0
+        incident = snapshot.state.last_incident.get(replica)
+        recovered_at = 0.0
+        if incident is not None and incident.recovered_at is not None:
+            recovered_at = incident.recovered_at
         for (host, index, xid), t in group.xids.items():
             is_over = t < recovered_at or snapshot.now - t >= 600
             advice = xid_advice(xid)
@@ -30,7 +32,7 @@ def check_gpu_errors(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def check_bad_nodes(snapshot: Snapshot) -> Iterator[Finding]:
-    """Yield advice to drain each Slurm node on which groups were lost at least three times in the last half hour."""
+    """Advise draining nodes on which groups were lost repeatedly."""
     for host, count in losses_by_node(snapshot.state, snapshot.now).items():
         is_in_service = host in snapshot.slurm.nodes and not snapshot.slurm.nodes[host].is_drained
         if count >= BAD_NODE_LOSS_THRESHOLD and is_in_service:
