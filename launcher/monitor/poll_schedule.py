@@ -26,7 +26,7 @@ class PollSchedule:
         self._polled_at = self._alive_at = time.monotonic()
 
     def is_run_over(self) -> bool:
-        """Return True if the run has finished, or has had no active task for longer than the timeout."""
+        """Return True if the run has finished or has long lacked tasks."""
         state = self._watcher.state
         is_cancelled = state.cancelled or self._watcher.snapshot().was_cancelled_in_slurm
         timeout = max(NO_TASKS_TIMEOUT_SECONDS, 0.0 if is_cancelled else self._requeue_timeout)
@@ -39,10 +39,11 @@ class PollSchedule:
         """Record the end of a poll. Without a Slurm status, the tasks count as active unless the run was cancelled."""
         self._polled_at = time.monotonic()
         tasks = self._watcher.live_tasks
-        if tasks or (tasks is None and not self._watcher.state.cancelled):
+        may_be_active = tasks is None and not self._watcher.state.cancelled
+        if tasks or may_be_active:
             self._alive_at = self._polled_at
 
     def sleep(self) -> None:
-        """Sleep until the next poll, and at least as long as the output took, so that drawing cannot saturate a CPU."""
+        """Sleep until the next poll. Slow output extends the sleep, so that drawing cannot saturate a CPU."""
         interval = LARGE_RUN_POLL_INTERVAL_SECONDS if self._watcher.is_large_run else POLL_INTERVAL_SECONDS
         time.sleep(max(interval, time.monotonic() - self._polled_at))

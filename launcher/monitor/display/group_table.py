@@ -42,17 +42,14 @@ class _Row(NamedTuple):
 
 
 def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text]:
-    """Render the groups in about ``height`` lines, preferring those in trouble and counting those that do not fit.
+    """Render the groups in about ``height`` lines, preferring those in trouble.
 
     Only the node column shrinks. A detail that does not fit in its row is printed below it.
     """
     rows = _collect_rows(snapshot)
     cells = [["replica", "state", "since", "node", "attempt", snapshot.state.step_unit]]
     cells += [_format_cells(snapshot, row) for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    other_columns = sum(widths) - widths[_NODE_COLUMN]
-    gaps = 2 * (len(widths) - 1)
-    widths[_NODE_COLUMN] = max(len("node"), min(widths[_NODE_COLUMN], width - other_columns - gaps))
+    widths = _column_widths(cells, width)
 
     def align(values: Sequence[str]) -> str:
         padded = [_shorten_name(value, size).ljust(size) for value, size in zip(values, widths, strict=True)]
@@ -62,20 +59,41 @@ def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text
 
     lines = [Text(align(cells[0]), style="dim")]
     for index, row in enumerate(rows):
-        line = Text(align(cells[index + 1]))
-        line.highlight_words([row.state.value], STATE_STYLES.get(row.state, "yellow"))
-        block = [line]
-        if len(line) + 2 + len(row.detail) <= width:
-            line.append(f"  {row.detail}")
-        else:
-            block += [Text(f"  {text}") for text in wrap_text(row.detail, width - 2, MAX_DETAIL_LINES)]
+        block = _render_row(row, align(cells[index + 1]), width)
         footer_lines = 1 if index + 1 < len(rows) else 0
         fits = len(lines) + len(block) + footer_lines <= height
         if index > 0 and not fits:
-            rest = Counter(each.state.value for each in rows[index:] for _ in each.groups)
-            return [*lines, Text("… and " + ", ".join(f"{count} {name}" for name, count in rest.items()))]
+            lines.append(_summarize_rows(rows[index:]))
+            break
         lines += block
     return lines
+
+
+def _column_widths(cells: Sequence[Sequence[str]], width: int) -> list[int]:
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    other_columns = sum(widths) - widths[_NODE_COLUMN]
+    gaps = 2 * (len(widths) - 1)
+    widths[_NODE_COLUMN] = max(len("node"), min(widths[_NODE_COLUMN], width - other_columns - gaps))
+    return widths
+
+
+def _render_row(row: _Row, columns: str, width: int) -> list[Text]:
+    line = Text(columns)
+    line.highlight_words([row.state.value], STATE_STYLES.get(row.state, "yellow"))
+    detail_fits = len(line) + 2 + len(row.detail) <= width
+    if detail_fits:
+        line.append(f"  {row.detail}")
+        return [line]
+    detail = [Text(f"  {text}") for text in wrap_text(row.detail, width - 2, MAX_DETAIL_LINES)]
+    return [line, *detail]
+
+
+def _summarize_rows(rows: Sequence[_Row]) -> Text:
+    """Count the groups of the omitted rows by state."""
+    counts: Counter[str] = Counter()
+    for row in rows:
+        counts[row.state.value] += len(row.groups)
+    return Text("… and " + ", ".join(f"{count} {name}" for name, count in counts.items()))
 
 
 def _collect_rows(snapshot: Snapshot) -> list[_Row]:
@@ -83,7 +101,7 @@ def _collect_rows(snapshot: Snapshot) -> list[_Row]:
     jobs = snapshot.reported_tasks()
     states = snapshot.reported_states()
     is_large = len(states) > MAX_SEPARATE_ROWS
-    merged = defaultdict[tuple[GroupState, str, int | None], list[GroupStatus]](list)
+    merged: dict[tuple[GroupState, str, int | None], list[GroupStatus]] = defaultdict(list)
     for replica, group in sorted(snapshot.state.groups.items()):
         detail = sanitize_text(_describe(snapshot, group, states[replica], jobs.get(replica)))
         merged[states[replica], detail, None if is_large else replica].append(group)
@@ -93,7 +111,7 @@ def _collect_rows(snapshot: Snapshot) -> list[_Row]:
 
 
 def _describe(snapshot: Snapshot, group: GroupStatus, state: GroupState, job: Job | None) -> str:
-    """Describe what a group is waiting for, with Slurm's expected start, or return "" if there is nothing to add."""
+    """Return the row's detail, such as what the group waits for."""
     if job is not None and job.state == "PENDING":
         expected = _describe_start(job, snapshot.now)
         return expected if job.reason in UNEVALUATED_REASONS else f"{expected}; Slurm: {job.reason}"
@@ -146,12 +164,12 @@ def _shown_since(group: GroupStatus, shown_state: GroupState) -> float:
 
 
 def _format_numbers(numbers: Sequence[int]) -> str:
-    """Format sorted numbers as ranges, such as ``0-4,6``, with an ellipsis if there are too many."""
+    """Abbreviate sorted numbers as ranges, such as ``0-4,6``."""
     return shorten(format_ranges(numbers, separator=" "), MAX_NUMBERS_WIDTH).replace(" ", ",")
 
 
 def _shorten_name(name: str, width: int) -> str:
-    """Drop a long node name's domain, and then its first parts, because its end distinguishes it from other nodes."""
+    """Shorten a node name. The end is kept, because it distinguishes the nodes."""
     if len(name) <= width:
         return name
     host, _, more = name.partition(" ")

@@ -31,11 +31,12 @@ from launcher.slurm.commands import Slurm
 from launcher.slurm.reservations import is_waiting_for_maintenance
 
 #: Maximum age of cached task and node data while the run is healthy. Detecting a drained node is less urgent.
-IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
+IDLE_CACHE_SECONDS = 30.0
+NODE_CACHE_SECONDS = 60.0
 
 
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
-    """Return the status of the run's Slurm tasks, the cluster's nodes, and its disk, lighthouse and guardian.
+    """Query the run's tasks, nodes, disk, lighthouse and guardian.
 
     The disk is checked with a test write, and the lighthouse is probed only if the run may be active. Their errors are
     stored in the result. Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node
@@ -54,7 +55,9 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         # List the saves first, so that a save that completes in between appears in at least one list.
         status = status._replace(saving_steps=saves_in_progress(run.checkpoints))
         status = status._replace(checkpoint_steps=[step for step, _ in list_checkpoints(run.checkpoints)])
-    if any(is_waiting_for_maintenance(job.reason) or (job.reservation and not job.is_active) for job in status.jobs):
+    waits_for_maintenance = any(is_waiting_for_maintenance(job.reason) for job in status.jobs)
+    ended_in_reservation = any(job.reservation and not job.is_active for job in status.jobs)
+    if waits_for_maintenance or ended_in_reservation:
         with ignore_errors(KitError):  # The findings then give advice without the times.
             status = status._replace(reservations=node_client.reservations())
 
@@ -73,7 +76,7 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
 
 
 def _with_lighthouse_status(status: ClusterStatus, run: RunDir) -> ClusterStatus:
-    """Probe the run's lighthouse and add the result to ``status``, unless the run has none or is unreadable.
+    """Probe the run's lighthouse, and add the result to ``status``.
 
     The address is looked up each time, in case the lighthouse has moved.
     """
@@ -83,7 +86,8 @@ def _with_lighthouse_status(status: ClusterStatus, run: RunDir) -> ClusterStatus
             return status
         folder = LighthouseDir.for_run(run, manifest)
         url, problem = folder.locate(manifest.lighthouse)
-        if problem := problem or status_problem(url):
+        problem = problem or status_problem(url)
+        if problem:
             allows_takeover = not run.is_local and folder.takeover_terms() is not None
             return status._replace(lighthouse_error=problem, allows_takeover=allows_takeover)
         if address := folder.address():
@@ -104,7 +108,7 @@ def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event
 
 
 def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``queued`` event for each group that was launched before and whose Slurm task is pending again.
+    """Yield an event for each group whose task is pending again.
 
     Groups that are already marked REQUEUED or DONE are skipped.
     """
@@ -118,7 +122,7 @@ def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
 
 
 def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``task_ended`` event for each task of the run's first array that has ended while another one continues.
+    """Yield an event for each original task that ended before its array.
 
     Later, once the other tasks have been replaced, Slurm's status would look the same as after ``scancel ARRAY``.
     """
@@ -131,7 +135,8 @@ def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
         group = None if task.task is None else state.groups.get(task.task)
         if group is None or group.state is GroupState.DONE or group.latest_attempt.ended_before_array:
             continue
-        if group.latest_attempt.task in ("", task.name) and group.latest_attempt.launched_at < status.queried_at:
+        ran_latest_attempt = group.latest_attempt.task in ("", task.name)
+        if ran_latest_attempt and group.latest_attempt.launched_at < status.queried_at:
             yield TaskEndedEvent(t=status.queried_at, replica=task.task)
 
 
@@ -152,7 +157,7 @@ def _task_stop_events(state: RunState, status: ClusterStatus) -> Iterator[Event]
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``node`` event for each recent open incident that involves a down or unresponsive node.
+    """Yield an event for each open incident with a failed node.
 
     The event is yielded only if it adds information: the incident has no host yet, or the node was cut off and no
     evidence shows that.
@@ -179,7 +184,7 @@ def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Eve
 
 
 def _suspension_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield an event for each lost group whose task Slurm suspended, unless the loss already counts as a preemption."""
+    """Yield an event for each lost group that Slurm newly suspended."""
     suspended = [job for job in status.jobs if job.state == "SUSPENDED" and job.task is not None]
     for job in suspended:
         incident = state.unresolved_incident(job.task)
