@@ -303,6 +303,7 @@ API nccl_cuLaunchKernelEx(CUlaunchConfig *config, void *, void **, char **extra)
 /* -- The description of the node -- */
 
 API nccl_cuDeviceGet(int *device, int index) { return OUTPUT(device, index); }
+API nccl_cuDeviceGetUuid(CUuuid *uuid, int device) { return memset(uuid, device + 1, sizeof *uuid), 0; }
 API nccl_cuDeviceGetAttribute(int *value, int name) { return OUTPUT(value, name == CU_DEVICE_ATTRIBUTE_VIRTUAL_MEMORY_MANAGEMENT_SUPPORTED); }
 API nccl_cudaDeviceCanAccessPeer(int *can) { return OUTPUT(can, 0); }
 API nccl_cudaGetFuncBySymbol(void **function, void *symbol) { return OUTPUT(function, symbol); }
