@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually
@@ -65,10 +66,17 @@ class TimedRun:
         self.shell, self.run = shell, terminal.run()
         terminal.wait_for_output("launched (attempt 1)")
         self.launched_at = time.time()
+        self.watcher = Watcher.for_run(self.run)
 
     def highest_step(self) -> int:
         logs = "".join(log.read_text() for log in self.run.path.glob("*.out"))
         return max(map(int, re.findall(r" step: +(\d+) ", logs)), default=0)
+
+    def count_recoveries(self, replica: int) -> int:
+        """Count how often a group has recovered without starting over from step 0."""
+        self.watcher.poll()
+        incidents = [incident for incident in self.watcher.state.incidents if incident.replica == replica]
+        return sum(incident.recovered_at is not None and incident.recovered_at_step != 1 for incident in incidents)
 
     def train(self, steps: int) -> None:
         target = self.highest_step() + steps
@@ -97,9 +105,9 @@ def test_reported_goodput_of_replica_groups_matches_wall_clock_after_faults(
     timed = TimedRun(shell, terminal)
 
     def recover_from(fault: Callable[[], object]) -> None:
-        recoveries = terminal.text.count("replica 1 RECOVERED")
+        recoveries = timed.count_recoveries(1)
         fault()
-        eventually(lambda: terminal.text.count("replica 1 RECOVERED") > recoveries, 150, "replica 1 recovers")
+        eventually(lambda: timed.count_recoveries(1) > recoveries, 150, "replica 1 recovers")
         timed.train(4)
 
     try:
