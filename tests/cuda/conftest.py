@@ -8,9 +8,7 @@ import pytest
 
 from tests.cuda.libraries import build_stubs
 from tests.support.paths import REPOSITORY
-from tests.support.workspace import Workspace, workspace
-
-__all__ = ["workspace"]
+from tests.support.workspace import Workspace, create_workspace
 
 ENVIRONMENTS = {"locked": REPOSITORY / ".env-cuda", "latest": REPOSITORY / ".env-recipes"}
 
@@ -46,3 +44,8 @@ def activate(environment: Path, workspace: Workspace) -> Workspace:
         "OMP_NUM_THREADS": "1",
     }
     return workspace.with_env(variables)
+
+
+@pytest.fixture(scope="session")
+def workspace(tmp_path_factory: pytest.TempPathFactory, wandb_isolation: dict[str, str]) -> Workspace:
+    return create_workspace(tmp_path_factory.mktemp("clone"), wandb_isolation)

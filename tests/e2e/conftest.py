@@ -17,10 +17,8 @@ from tests.support.privileges import (
     SLURM,
     require,
 )
-from tests.support.workspace import Workspace, workspace
-
-__all__ = ["workspace"]
-
+from tests.support.slurm_training import PORT, running_lighthouse
+from tests.support.workspace import Workspace, create_workspace
 
 #: How many lines of each log the report of a failed test includes.
 LOG_TAIL_LINES = 40
@@ -71,3 +69,15 @@ def cluster(workspace: Workspace, sandbox: Sandbox) -> Workspace:
         if re.match("down|drain", node.state):
             slurm.set_node_state(node.name, "RESUME")
     return workspace.with_env(sandbox.environment())
+
+
+@pytest.fixture(scope="session")
+def workspace(tmp_path_factory: pytest.TempPathFactory, wandb_isolation: dict[str, str]) -> Workspace:
+    return create_workspace(tmp_path_factory.mktemp("clone"), wandb_isolation)
+
+
+@pytest.fixture
+def shell(cluster: Workspace) -> Iterator[Workspace]:
+    """A shell with a lighthouse, for runs that the job scripts start."""
+    with running_lighthouse(cluster, PORT, TFT_MIN_STEP_SECONDS="0.3", TFT_EXTRA_ARGS="--training.steps 5000") as shell:
+        yield shell

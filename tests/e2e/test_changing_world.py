@@ -16,13 +16,11 @@ from launcher.lighthouse import LighthouseDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.paths import REPOSITORY
 from tests.support.processes import kill_uploaders
-from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
+from tests.support.s3_server import BUCKET_NAME, Bucket
 from tests.support.slurm_training import LiveRun, running_lighthouse, start_run, submit_run
 from tests.support.waiting import eventually
 from tests.support.wandb_server import WandbServer
 from tests.support.workspace import Terminal, Workspace
-
-__all__ = ["bucket"]
 
 pytestmark = [pytest.mark.slurm, pytest.mark.release, pytest.mark.timeout(400)]
 PORT = "29647"

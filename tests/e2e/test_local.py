@@ -15,11 +15,9 @@ import pytest
 
 from launcher.run.directory import RunDir
 from tests.support.processes import kill_uploaders, processes_mentioning
-from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
+from tests.support.s3_server import BUCKET_NAME, Bucket
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
-
-__all__ = ["bucket"]
 
 
 @pytest.fixture

@@ -9,10 +9,9 @@ import signal
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import shell, start_run
+from tests.support.slurm_training import start_run
 from tests.support.workspace import Workspace
 
-__all__ = ["shell"]
 pytestmark = pytest.mark.slurm
 
 

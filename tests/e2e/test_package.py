@@ -15,11 +15,8 @@ import pytest
 from launcher.tools.sandbox import Sandbox
 from tests.gpu import simulated
 from tests.support.paths import REPOSITORY
-from tests.support.simulated_gpus import gpus
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
-
-__all__ = ["gpus"]
 
 pytestmark = pytest.mark.release
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")

@@ -13,11 +13,10 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.monitor.watcher import load_run_state
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import JOB_SCRIPT, shell, start_run
+from tests.support.slurm_training import JOB_SCRIPT, start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
-__all__ = ["shell"]
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 
 

@@ -9,11 +9,10 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
 from launcher.train.runtime.injected_faults import HANG
-from tests.support.slurm_training import LiveRun, recorded_results, shell, start_run
+from tests.support.slurm_training import LiveRun, recorded_results, start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
-__all__ = ["shell"]
 pytestmark = [pytest.mark.slurm, pytest.mark.release, pytest.mark.timeout(400)]
 
 

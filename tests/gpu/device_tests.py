@@ -11,9 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.support.healing_groups import heal_all, make_groups
-
-__all__ = ["make_groups"]
+from tests.support.healing_groups import heal_all
 
 GPU = torch.device("cuda", 0)
 

@@ -15,9 +15,8 @@ from launcher.common.events import Event, read_events
 from launcher.run.directory import RunDir
 from tests.support.html import visible_text
 from tests.support.paths import REPOSITORY
-from tests.support.workspace import Workspace, workspace
+from tests.support.workspace import Workspace
 
-__all__ = ["workspace"]
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(900)]
 
 FLAGS = (

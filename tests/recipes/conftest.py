@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from launcher.common.protocol.rank_settings import RankSettings
+from tests.support.workspace import Workspace, create_workspace
 
 collect_ignore_glob = [] if Path(sys.prefix, "recipes").is_dir() else ["test_*.py"]
 
@@ -26,3 +27,8 @@ def titan() -> Any:
     from launcher.train.extras import titan4
 
     return titan4
+
+
+@pytest.fixture(scope="module")
+def workspace(tmp_path_factory: pytest.TempPathFactory, wandb_isolation: dict[str, str]) -> Workspace:
+    return create_workspace(tmp_path_factory.mktemp("clone"), wandb_isolation)

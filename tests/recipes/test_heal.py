@@ -6,9 +6,7 @@ import signal
 from pathlib import Path
 
 from tests.support.slurm_training import recorded_results
-from tests.support.workspace import Terminal, Workspace, workspace
-
-__all__ = ["workspace"]
+from tests.support.workspace import Terminal, Workspace
 
 
 def test_killed_group_of_recipe_heals_to_same_weights(workspace: Workspace, tmp_path: Path) -> None:

@@ -29,9 +29,7 @@ from launcher.replica_group.lighthouse_link import POLL_INTERVAL_SECONDS, Lighth
 from launcher.replica_group.lighthouse_outage import RETRY_BACKOFF_SECONDS, TAKEOVER_SECONDS
 from launcher.run.directory import RunDir
 from tests.simulation.protocol.clock import Clock
-from tests.support.runs import MANIFEST, run
-
-__all__ = ["run"]
+from tests.support.runs import MANIFEST
 
 NODES = ("w0", "w1", "w2")
 SEEDS = 60

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 import types
-from pathlib import Path
 from typing import Any
-
-import pytest
-
-from launcher.node import gpus
 
 
 class Nvml(types.ModuleType):
@@ -75,12 +69,3 @@ class Nvml(types.ModuleType):
         if not events:
             raise RuntimeError("timeout")
         return types.SimpleNamespace(eventData=events.pop())
-
-
-@pytest.fixture
-def nvml(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Nvml:
-    monkeypatch.chdir(tmp_path)
-    nvml = Nvml()
-    monkeypatch.setitem(sys.modules, "pynvml", nvml)
-    monkeypatch.setattr(gpus, "MEMORY_RELEASE_TIMEOUT_SECONDS", 0.0)
-    return nvml

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import boto3
-import pytest
 from moto.backends import get_backend
 from moto.server import create_backend_app
 from werkzeug.serving import make_server
@@ -78,13 +77,3 @@ class Bucket:
         """Return the size of each object, by key."""
         objects = self._client.list_objects_v2(Bucket=BUCKET_NAME).get("Contents", [])
         return {each["Key"]: each["Size"] for each in objects}
-
-
-@pytest.fixture
-def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterable[Bucket]:
-    server = Bucket()
-    for name, value in server.environment.items():
-        monkeypatch.setenv(name, value)
-    yield server
-    server.write_error = "TestHasEnded"  # Otherwise a late request would write to the next test's bucket.
-    server.stop()

@@ -1,4 +1,4 @@
-"""The `gpus` fixture, which builds and checks the simulated GPU."""
+"""Build and check the simulated GPU for the `gpus` fixture."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ from tests.support.paths import REPOSITORY
 SUPPORTED_TORCH = "2.13."
 
 
-@pytest.fixture(scope="session")
-def gpus() -> dict[str, str]:
-    """The environment of a process with simulated GPUs. Builds the device, and runs its own tests first."""
+def prepare_simulated_gpus() -> dict[str, str]:
+    """Build the device, run its own tests, and return the environment that enables it."""
     if missing := simulated.missing_prerequisite():
         pytest.fail(f"the simulated GPU requires {missing}", pytrace=False)
     try:

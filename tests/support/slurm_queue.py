@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
-from launcher.common.events.event_types import LaunchEvent
-from launcher.common.events.launcher_log import record_event
 from launcher.monitor.state.requeues import FAILED_STATES
-from launcher.run.directory import RunDir
 from tests.support.fake_commands import FakeRun
 
 QUEUED_ARRAYS_QUERY = ("squeue", "--all", "--noheader", "--format=%F|%o")
@@ -24,14 +19,3 @@ def set_task_states(fake_run: FakeRun, *states: str) -> None:
 
 def calls_of(fake_run: FakeRun, program: str) -> list[tuple[str, ...]]:
     return [call for call in fake_run.calls if call[0] == program]
-
-
-@pytest.fixture
-def failed_run(run: RunDir, fake_run: FakeRun) -> RunDir:
-    """A run whose only task has failed, and is about to be requeued by the guardian."""
-    record_event(run.events(0), LaunchEvent(), replica=0, attempt=1)
-    set_task_states(fake_run, "FAILED")
-    fake_run.on(*QUEUED_ARRAYS_QUERY)
-    fake_run.on("squeue", "--all", "--me")
-    fake_run.on(*FAILED_TASKS_QUERY, out="50\n")
-    return run

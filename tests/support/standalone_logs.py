@@ -6,8 +6,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from launcher.common.timestamps import time_in
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.watcher import Watcher
@@ -22,11 +20,6 @@ def status_from_logs(lighthouse: Path | None, *others: Path) -> dict[str, Any]:
     with Watcher.for_log_files(lighthouse, others) as watcher:
         watcher.poll(final=True)
         return run_to_json(watcher.snapshot(), watcher.update_findings())
-
-
-@pytest.fixture(scope="module")
-def reference_status() -> dict[str, Any]:
-    return status_from_logs(LIGHTHOUSE_LOG, *GROUP_LOGS)
 
 
 def iso_timestamp(line: str, zone: str = "") -> str:

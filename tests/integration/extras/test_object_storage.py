@@ -26,9 +26,7 @@ from launcher.extras.object_storage.remote_folder import RemoteFolder
 from launcher.extras.object_storage.uploader import CheckpointUploader, UploadRecords, UploadSupervisor, uploaded_steps
 from launcher.run.directory import Outputs, RunDir
 from tests.support.runs import MANIFEST
-from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
-
-__all__ = ["bucket"]
+from tests.support.s3_server import BUCKET_NAME, Bucket
 
 ADDRESS = f"s3://{BUCKET_NAME}/llama/tft-50"
 

@@ -17,9 +17,8 @@ from launcher.common.protocol.transport import Transport
 from launcher.train.membership import heal, heal_wait
 from launcher.train.quorum.collectives import StepFailedError
 from launcher.train.quorum.stand_ins import choose_heal_sources
-from tests.support.healing_groups import heal_all, make_groups, on_message
+from tests.support.healing_groups import heal_all, on_message
 
-__all__ = ["make_groups"]
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 

@@ -9,10 +9,9 @@ import pytest
 
 from launcher.train.quorum.collectives import StepFailedError, gather_over_groups, run_or_fail_step
 from launcher.train.quorum.manager import SingleGroupManager, TrainerManager
-from tests.support.healing_groups import heal_all, make_groups
+from tests.support.healing_groups import heal_all
 from tests.support.rank_processes import run_on_ranks
 
-__all__ = ["make_groups"]
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 

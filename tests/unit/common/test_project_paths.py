@@ -14,10 +14,9 @@ from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.config.sbatch_inputs import to_task_env
 from launcher.config.setting_layers import resolve_settings
 from launcher.config.settings import Settings
-from tests.support.clone import project
 from tests.support.paths import REPOSITORY
 
-__all__ = ["project"]
+pytestmark = pytest.mark.usefixtures("project")
 
 
 def write(path: str, text: str = "") -> None:

@@ -20,9 +20,7 @@ from launcher.slurm.run_jobs import JobTag
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST
-from tests.support.slurm_queue import QUEUED_ARRAYS_QUERY, calls_of, failed_run, set_task_states
-
-__all__ = ["failed_run"]
+from tests.support.slurm_queue import QUEUED_ARRAYS_QUERY, calls_of, set_task_states
 
 
 def test_run_with_deleted_folder_can_be_listed_and_cancelled(

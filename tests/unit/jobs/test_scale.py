@@ -25,10 +25,7 @@ from launcher.slurm.slurm_records import Node
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 from tests.support.runs import MANIFEST
-from tests.support.slurm_queue import calls_of, failed_run, set_task_states
-
-__all__ = ["failed_run"]
-
+from tests.support.slurm_queue import calls_of, set_task_states
 
 SUBMISSION = {
     "flags": ["--array=0-1", "--partition=p", "--dependency=x"],

@@ -8,9 +8,7 @@ from typing import Any
 
 from launcher.common.events.event_types import Event
 from launcher.node import gpus
-from tests.support.nvml import Nvml, nvml
-
-__all__ = ["nvml"]
+from tests.support.nvml import Nvml
 
 
 def test_gpu_sampler_reports_throttling_and_xid_errors(nvml: Nvml) -> None:

@@ -12,9 +12,7 @@ import pytest
 from launcher.common.system import wait_until
 from launcher.node import gpus, health_check
 from tests.support.fake_sleep import replace_sleep
-from tests.support.nvml import Nvml, nvml
-
-__all__ = ["nvml"]
+from tests.support.nvml import Nvml
 
 
 def test_health_check_passes_on_healthy_gpu_node(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,10 +17,7 @@ from launcher.extras.own_command.processes import argv_and_env
 from launcher.extras.own_command.saves import saved_checkpoints
 from launcher.node.launch_spec import SCRIPT_MODULE, TRAINER_MODULE, LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
-from tests.support.task_start import env, join_task, launch_spec_of
-
-__all__ = ["env", "join_task"]
-
+from tests.support.task_start import launch_spec_of
 
 #: What torchrun 2.13 sets for each process.
 TORCHRUN_VARIABLES = [

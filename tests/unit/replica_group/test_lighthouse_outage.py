@@ -15,9 +15,6 @@ from launcher.replica_group.lighthouse_outage import OutageHandler
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from launcher.task import send_outage_alert
-from tests.support.runs import run
-
-__all__ = ["run"]
 
 
 @pytest.fixture

@@ -9,9 +9,6 @@ from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import is_guardian_running
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
-from tests.support.runs import run
-
-__all__ = ["run"]
 
 
 def test_guardian_on_another_host_does_not_count_for_the_given_host(run: RunDir) -> None:

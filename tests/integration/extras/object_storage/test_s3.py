@@ -24,9 +24,7 @@ from launcher.common.errors import UsageError
 from launcher.extras.object_storage import access, remote_folder
 from launcher.extras.object_storage.remote_folder import RemoteFolder
 from launcher.extras.object_storage.s3 import make_client
-from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
-
-__all__ = ["bucket"]
+from tests.support.s3_server import BUCKET_NAME, Bucket
 
 ADDRESS = f"s3://{BUCKET_NAME}/team/llama"
 Request = dict[str, Any]

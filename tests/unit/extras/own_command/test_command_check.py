@@ -14,9 +14,8 @@ from launcher.config.settings import Settings
 from launcher.extras.own_command import command_check
 from launcher.extras.own_command.parsing.command_parser import settings_from_command
 from launcher.slurm.job_script import conflicting_flags
-from tests.support.command_programs import programs
 
-__all__ = ["programs"]
+pytestmark = pytest.mark.usefixtures("programs")
 
 
 def test_nnodes_range_becomes_slurm_node_range_for_one_replica_group_and_its_maximum_for_several(

@@ -19,12 +19,8 @@ from tests.support.standalone_logs import (
     NOW,
     iso_timestamp,
     nanosecond_timestamp,
-    reference_status,
     status_from_logs,
 )
-
-__all__ = ["reference_status"]
-
 
 PREFIXES: dict[str, Callable[[str], str]] = {
     "journalctl": lambda line: f"Nov 20 15:20:41 login-0 lighthouse[5878]: {line}",

@@ -15,15 +15,7 @@ from typing import Any
 import pytest
 
 from launcher.monitor.logs import line_reader
-from tests.support.standalone_logs import (
-    GROUP_LOGS,
-    LIGHTHOUSE_LOG,
-    nanosecond_timestamp,
-    reference_status,
-    status_from_logs,
-)
-
-__all__ = ["reference_status"]
+from tests.support.standalone_logs import GROUP_LOGS, LIGHTHOUSE_LOG, nanosecond_timestamp, status_from_logs
 
 
 @pytest.mark.parametrize(("compress", "suffix"), [(gzip.compress, "gz"), (bz2.compress, "bz2"), (lzma.compress, "xz")])

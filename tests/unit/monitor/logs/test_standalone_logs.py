@@ -13,9 +13,7 @@ import pytest
 from launcher.common.errors import QueryError
 from launcher.monitor.display.follow import print_status
 from launcher.monitor.watcher import Watcher
-from tests.support.standalone_logs import GROUP_LOGS, LIGHTHOUSE_LOG, reference_status, status_from_logs
-
-__all__ = ["reference_status"]
+from tests.support.standalone_logs import GROUP_LOGS, LIGHTHOUSE_LOG, status_from_logs
 
 
 def without_findings(status: dict[str, Any]) -> dict[str, Any]:

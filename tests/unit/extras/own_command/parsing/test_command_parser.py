@@ -18,9 +18,8 @@ from launcher.extras.own_command.parsing.command_parser import (
     guess_interpreter,
     settings_from_command,
 )
-from tests.support.command_programs import programs
 
-__all__ = ["programs"]
+pytestmark = pytest.mark.usefixtures("programs")
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,6 @@ from launcher.extras.own_command.processes import argv_and_env
 from launcher.extras.own_command.processes.argv_and_env import HOOKS_SITE_DIR
 from launcher.node.launch_spec import LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
-from tests.support.task_start import env, join_task
-
-__all__ = ["env", "join_task"]
 
 
 def test_user_command_gets_submit_shell_environment_without_torchft_or_job_array_variables(
