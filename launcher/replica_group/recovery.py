@@ -29,12 +29,12 @@ def apply_restart_policy(
     settings = context.settings
     lease_dir = context.run.lease_dir(context.replica)
     history = load_failures(lease_dir)
-    highest_step_before = max((earlier.newest for earlier in history), default=0)
+    highest_step_before = max((earlier.highest_trained_step for earlier in history), default=0)
     record = build_record(attempt, failure, highest_step_before)
 
     # Skip reading the other groups' events for the first few failures, unless the cause would affect every attempt.
     is_early_failure = len(history) < settings.restarts and record.cause not in SETUP_CAUSES
-    if is_early_failure or record.newest > 0:
+    if is_early_failure or record.highest_trained_step > 0:
         run_has_trained = True
     else:
         run_has_trained = has_any_group_passed(context, step=0) or _is_other_group_ready(context)
@@ -74,7 +74,7 @@ def report_recovery(attempt: Attempt, recovery: Recovery) -> None:
     logger.warning(f"{attempt.name} failed: {failure.reason}{output}")
     logger.warning(f"{attempt.name} is {decision.next.value} ({decision.why})")
 
-    has_trained = recovery.record.newest or has_any_group_passed(attempt.context, step=0)
+    has_trained = recovery.record.highest_trained_step or has_any_group_passed(attempt.context, step=0)
     if gives_up and not has_trained:
         simpler_setup = suggest_fallback(attempt.context.manifest, recovery.record.cause)
         if simpler_setup:

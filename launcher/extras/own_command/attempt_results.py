@@ -66,8 +66,8 @@ def script_record(attempt: Attempt, failure: Failure, highest_step_before: int) 
     seconds = time.monotonic() - attempt.started_at
     step = int(seconds // ASSUMED_STEP_SECONDS)
     if seconds >= ASSUMED_PROGRESS_SECONDS:
-        return replace(record, step=step, newest=highest_step_before + 1)
-    return replace(record, step=step, newest=max(highest_step_before, step))
+        return replace(record, step=step, highest_trained_step=highest_step_before + 1)
+    return replace(record, step=step, highest_trained_step=max(highest_step_before, step))
 
 
 def command_record(attempt: Attempt, failure: Failure, highest_step_before: int) -> FailureRecord:
@@ -79,7 +79,7 @@ def command_record(attempt: Attempt, failure: Failure, highest_step_before: int)
     nodes_at_save = saved_checkpoints.latest_save(attempt.run, attempt.context.replica, attempt.number).nodes
     if nodes_at_save == len(attempt.context.nodes):
         return record
-    return replace(record, nodes_before=nodes_at_save)
+    return replace(record, checkpoint_nodes=nodes_at_save)
 
 
 def plain_command_record(attempt: Attempt, failure: Failure, highest_step_before: int) -> FailureRecord:
@@ -88,4 +88,4 @@ def plain_command_record(attempt: Attempt, failure: Failure, highest_step_before
     That is valid only without torchft, because another replica group could have caused the error.
     """
     script_error = failure.ending.error if failure.ending.is_mistake else ""
-    return replace(command_record(attempt, failure, highest_step_before), mistake=script_error)
+    return replace(command_record(attempt, failure, highest_step_before), error_signature=script_error)

@@ -50,7 +50,7 @@ def drop_failed_nodes(context: TaskContext, recovery: Recovery, remaining_nodes:
         why = f"lost the launcher's node {launcher_node}"
         return replace(recovery, decision=replace(decision, next=Next.ELSEWHERE, why=why))
 
-    needed = max([context.manifest.min_nodes, *(failure.nodes_before for failure in recovery.history)])
+    needed = max([context.manifest.min_nodes, *(failure.checkpoint_nodes for failure in recovery.history)])
     usable = [name for name in remaining_nodes if name not in context.excluded_nodes]
     if len(usable) < needed:
         why = f"requires {needed} nodes but has {len(usable)}"
@@ -105,7 +105,7 @@ def may_grow(context: TaskContext) -> bool:
     manifest = context.manifest
     if context.run.is_local or not manifest.min_nodes <= len(context.nodes) < manifest.nodes_per_group:
         return False
-    if any(failure.nodes_before for failure in load_failures(context.run.lease_dir(context.replica))):
+    if any(failure.checkpoint_nodes for failure in load_failures(context.run.lease_dir(context.replica))):
         return False
     grow_times = [
         event.t

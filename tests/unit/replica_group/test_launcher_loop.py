@@ -394,7 +394,9 @@ def test_crashing_group_is_given_up_not_requeued_if_its_ready_peer_also_crashed(
     run_launcher: Callable[..., int], run: RunDir
 ) -> None:
     launcher_log.record_event(run.events(0), ReadyEvent(), replica=0)
-    failed = restart_policy.FailureRecord(t=time.time(), host="w0", cause=Cause.CRASH, step=0, newest=0, next=Next.HERE)
+    failed = restart_policy.FailureRecord(
+        t=time.time(), host="w0", cause=Cause.CRASH, step=0, highest_trained_step=0, next=Next.HERE
+    )
     mailbox.claim_next_attempt(run.lease_dir(0), "w0")
     restart_policy.save_failure(run.lease_dir(0), 1, failed)
     assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
@@ -500,7 +502,7 @@ def test_failure_record_counts_steps_of_earlier_clean_attempt_as_progress(
     fields = {"attempt": 0, "step": 899, "committed": True}
     append_events(run.events(1), Event(t=time.time(), kind="commit", replica=1, fields=fields))
     run_launcher()
-    assert restart_policy.load_failures(run.lease_dir(1))[-1].newest == 900
+    assert restart_policy.load_failures(run.lease_dir(1))[-1].highest_trained_step == 900
 
 
 def test_hung_group_is_restarted_and_hang_event_names_rank_and_line(

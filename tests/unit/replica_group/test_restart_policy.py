@@ -22,9 +22,22 @@ def commit(step: int, *, committed: bool = True) -> Event:
 
 
 def failure_record(
-    t: float = 0.0, *, step: int = 9, newest: int = 9, host: str = "w0", cause: Cause = Cause.CRASH, mistake: str = ""
+    t: float = 0.0,
+    *,
+    step: int = 9,
+    highest_trained_step: int = 9,
+    host: str = "w0",
+    cause: Cause = Cause.CRASH,
+    error_signature: str = "",
 ) -> FailureRecord:
-    return FailureRecord(t=t, host=host, cause=cause, step=step, newest=newest, mistake=mistake)
+    return FailureRecord(
+        t=t,
+        host=host,
+        cause=cause,
+        step=step,
+        highest_trained_step=highest_trained_step,
+        error_signature=error_signature,
+    )
 
 
 def decision_after(
@@ -64,14 +77,14 @@ def test_failing_step_gets_five_attempts_unless_the_restarts_fail_before_they_re
 
 def test_environment_error_gives_up_group_if_run_never_trained_and_requeues_it_otherwise() -> None:
     """If other groups have trained, the environment works on some nodes."""
-    failure = failure_record(step=0, newest=0, cause=Cause.ENVIRONMENT)
+    failure = failure_record(step=0, highest_trained_step=0, cause=Cause.ENVIRONMENT)
     assert decision_after(failure, run_has_trained=False).next is Next.NEVER
     assert decision_after(failure, run_has_trained=True).next is Next.ELSEWHERE
 
 
 def test_argument_error_gives_up_group_if_run_never_trained_and_restarts_it_in_place_otherwise() -> None:
     """Once the run has trained, its arguments are valid, so the script rejected something else."""
-    failure = failure_record(step=0, newest=0, cause=Cause.ARGUMENTS)
+    failure = failure_record(step=0, highest_trained_step=0, cause=Cause.ARGUMENTS)
     assert decision_after(failure, run_has_trained=False).next is Next.NEVER
     assert decision_after(failure, run_has_trained=True).next is Next.HERE
 
@@ -86,21 +99,24 @@ def test_repeated_error_gives_up_group_on_second_node_or_after_three_attempts_on
     """With only one node, three attempts suffice. Each attempt fails before it reaches the latest step again."""
 
     def fail(number: int, node: str) -> FailureRecord:
-        return failure_record(60.0 * number, step=0, host=node, mistake="KeyError at train.py:7")
+        return failure_record(60.0 * number, step=0, host=node, error_signature="KeyError at train.py:7")
 
     assert actions_until_given_up(fail, has_other_nodes=has_other_nodes) == expected
 
 
 def test_repeated_error_gives_up_group_only_if_consecutive_and_without_progress() -> None:
-    def next_action(*mistakes: str, newest: int = 9) -> Next:
+    def next_action(*mistakes: str, highest_trained_step: int = 9) -> Next:
         failures = [
-            failure_record(60.0 * number, step=0, newest=9, mistake=mistake) for number, mistake in enumerate(mistakes)
+            failure_record(60.0 * number, step=0, highest_trained_step=9, error_signature=mistake)
+            for number, mistake in enumerate(mistakes)
         ]
         history = [replace(failure, next=Next.HERE) for failure in failures[:-1]]
-        return decide(history, replace(failures[-1], newest=newest), 9, 9, has_other_nodes=False).next
+        return decide(
+            history, replace(failures[-1], highest_trained_step=highest_trained_step), 9, 9, has_other_nodes=False
+        ).next
 
     assert next_action("a", "a", "a") is Next.NEVER
-    assert next_action("a", "a", "a", newest=10) is Next.HERE
+    assert next_action("a", "a", "a", highest_trained_step=10) is Next.HERE
     assert next_action("a", "b", "a") is next_action("a", "a", "") is next_action("", "", "") is Next.HERE
 
 
@@ -119,7 +135,7 @@ def test_group_that_fails_before_regaining_its_highest_step_uses_all_requeues_be
 
 
 def test_group_that_keeps_failing_while_others_progress_moves_to_another_node() -> None:
-    healed = [failure_record(number * 3000.0, step=100 * number, newest=9) for number in range(1, 6)]
+    healed = [failure_record(number * 3000.0, step=100 * number, highest_trained_step=9) for number in range(1, 6)]
     assert [decision_after(*healed[:number]).next for number in (3, 4)] == [Next.HERE, Next.ELSEWHERE]
     assert decision_after(*healed[:4], replace(healed[4], host="w1")).next is Next.HERE, (
         "the group restarts in place on its new node"
@@ -127,16 +143,17 @@ def test_group_that_keeps_failing_while_others_progress_moves_to_another_node() 
 
 
 def test_progressing_group_restarts_without_backoff_and_moves_after_restart_limit() -> None:
-    failures = [failure_record(10.0 * number, step=number, newest=number) for number in range(1, 5)]
+    failures = [failure_record(10.0 * number, step=number, highest_trained_step=number) for number in range(1, 5)]
     assert (decision_after(*failures[:3]).next, decision_after(*failures[:3]).pause) == (Next.HERE, 0.0)
     assert decision_after(*failures).next is Next.ELSEWHERE
-    assert decision_after(*failures, failure_record(50.0 + NODE_FAILURE_WINDOW_SECONDS, newest=10)).next is Next.HERE, (
-        "old failures do not count"
-    )
+    assert (
+        decision_after(*failures, failure_record(50.0 + NODE_FAILURE_WINDOW_SECONDS, highest_trained_step=10)).next
+        is Next.HERE
+    ), "old failures do not count"
 
 
 def test_group_is_given_up_instead_of_requeued_at_restart_limit_if_run_never_trained() -> None:
-    failures = [failure_record(float(t), step=0, newest=0) for t in range(4)]
+    failures = [failure_record(float(t), step=0, highest_trained_step=0) for t in range(4)]
     assert decision_after(*failures[:3], run_has_trained=False).next is Next.HERE, (
         "the cause may be a transient file system error"
     )
@@ -145,7 +162,7 @@ def test_group_is_given_up_instead_of_requeued_at_restart_limit_if_run_never_tra
 
 
 def test_resumed_run_that_never_completes_a_step_is_given_up_not_requeued() -> None:
-    failures = [failure_record(float(t), step=5000, newest=0) for t in range(4)]
+    failures = [failure_record(float(t), step=5000, highest_trained_step=0) for t in range(4)]
     assert decision_after(*failures, run_has_trained=False).next is Next.NEVER
 
 
@@ -169,7 +186,7 @@ def test_restart_backoff_grows_without_progress() -> None:
 
 def test_unhealthy_node_requeues_group_at_once_and_gives_it_up_at_requeue_limit() -> None:
     def unfit(number: int, node: str) -> FailureRecord:
-        return failure_record(float(number), step=0, newest=0, host=node, cause=Cause.UNFIT_NODE)
+        return failure_record(float(number), step=0, highest_trained_step=0, host=node, cause=Cause.UNFIT_NODE)
 
     assert actions_until_given_up(unfit, requeues=2) == [Next.ELSEWHERE] * 2 + [Next.NEVER], (
         "the health check itself may be wrong, so requeues are limited"
@@ -223,18 +240,18 @@ def test_steps_done_includes_step_reached_by_quorum_heal_or_checkpoint_load() ->
 
 def test_failure_after_node_count_change_requeues_with_previous_count_instead_of_giving_up() -> None:
     """The run would otherwise be given up."""
-    mistake = failure_record(step=0, mistake="RuntimeError at load.py:7")
-    assert decision_after(replace(mistake, nodes_before=8)) == Decision(
+    mistake = failure_record(step=0, error_signature="RuntimeError at load.py:7")
+    assert decision_after(replace(mistake, checkpoint_nodes=8)) == Decision(
         next=Next.ELSEWHERE, why="the checkpoint was saved on 8 nodes and may need the same number to load", nodes=8
     )
     fatal = failure_record(step=0, cause=Cause.GROUPS_APART)
-    assert (decision_after(fatal).next, decision_after(replace(fatal, nodes_before=8)).nodes) == (Next.NEVER, 8)
+    assert (decision_after(fatal).next, decision_after(replace(fatal, checkpoint_nodes=8)).nodes) == (Next.NEVER, 8)
 
     crash = failure_record(step=0)
-    assert decision_after(replace(crash, nodes_before=8)).next is Next.HERE, (
+    assert decision_after(replace(crash, checkpoint_nodes=8)).next is Next.HERE, (
         "the crash may be transient, and eight nodes may not be free for days"
     )
-    assert decision_after(*[replace(crash, nodes_before=8)] * 4).nodes == 8
-    assert decision_after(replace(mistake, nodes_before=8), mistake).next is Next.NEVER, (
+    assert decision_after(*[replace(crash, checkpoint_nodes=8)] * 4).nodes == 8
+    assert decision_after(replace(mistake, checkpoint_nodes=8), mistake).next is Next.NEVER, (
         "the error also occurs with the previous node count"
     )

@@ -64,7 +64,9 @@ def test_elastic_job_waits_for_retry_interval_before_trying_to_grow_again(
 
 def test_elastic_job_does_not_grow_if_checkpoint_requires_current_node_count(context: TaskContext) -> None:
     context.run.lease_dir(0).mkdir(parents=True)
-    failure = FailureRecord(t=0.0, host="w0", cause=Cause.CRASH, step=0, newest=9, nodes_before=2, next=Next.ELSEWHERE)
+    failure = FailureRecord(
+        t=0.0, host="w0", cause=Cause.CRASH, step=0, highest_trained_step=9, checkpoint_nodes=2, next=Next.ELSEWHERE
+    )
     save_failure(context.run.lease_dir(0), 1, failure)
     assert not may_grow(context)
 
