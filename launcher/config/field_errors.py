@@ -95,8 +95,8 @@ def _iter_values(
             yield f"{prefix}{key}", value, field
 
 
-def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str:
-    """Return an error for an unknown field, a non-table section or a mistyped non-default scalar, or else ""."""
+def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str | None:
+    """Return an error for an unknown field, a non-table section or a mistyped non-default scalar, or else None."""
     if field is None:
         return unknown_field_message(name, list(field_names(config)))
     if _is_section(field):
@@ -105,7 +105,7 @@ def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] |
     declared = field.type.__name__ if isinstance(field.type, type) else str(field.type)
     types, expected = ACCEPTED_TYPES.get(declared.removesuffix(" | None"), ((type(value),), ""))
     is_valid = type(value) in types or value == field.default
-    return "" if is_valid else f"{name} must be {expected}, not {value!r}"
+    return None if is_valid else f"{name} must be {expected}, not {value!r}"
 
 
 def _is_section(field: Field[Any]) -> bool:

@@ -126,7 +126,7 @@ def start_supervisor(
         process.terminate()
         raise
 
-    problem = _unreachable_reason(folder, process.pid) if process.poll() is None else ""
+    problem = _unreachable_reason(folder, process.pid) if process.poll() is None else None
     process.terminate()
     output = log_path.read_bytes()[log_offset:].decode(errors="replace").strip()
     error_type = UsageError if process.wait(STOP_TIMEOUT_SECONDS) == UsageError.exit_code else KitError
@@ -143,11 +143,11 @@ def _has_wrong_address(folder: LighthouseDir, pid: int) -> bool:
     return address is not None and address.pid == pid and bool(connection_problem(address.url))
 
 
-def _unreachable_reason(folder: LighthouseDir, pid: int) -> str:
-    """Probe the lighthouse of supervisor ``pid`` and return its problem, or "" if it is up or not yet published."""
+def _unreachable_reason(folder: LighthouseDir, pid: int) -> str | None:
+    """Probe the lighthouse of supervisor ``pid`` and return its problem, or None if it is up or not yet published."""
     address = folder.address()
     if address is None or address.pid != pid or not (problem := status_problem(address.url)):
-        return ""
+        return None
     return (
         f"the lighthouse started on {os.uname().nodename}, but {address.url} does not respond ({problem}): if "
         "`lighthouse_host` is set, it must be an address of this machine"

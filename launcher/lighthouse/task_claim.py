@@ -33,7 +33,7 @@ class Candidate:
 
     folder: LighthouseDir
     address: Address
-    problem: str
+    problem: str | None
     """Why the lighthouse does not respond, if it does not."""
 
 

@@ -57,8 +57,8 @@ def count_mig_slices() -> int:
 # -- Health check before the ranks start ---------------------------------------------------------
 
 
-def health_problem(nvml: Any, ranks: int) -> str:
-    """Return why this node's GPUs cannot run ``ranks`` ranks, or "" if they are healthy.
+def health_problem(nvml: Any, ranks: int) -> str | None:
+    """Return why this node's GPUs cannot run ``ranks`` ranks, or None if they are healthy.
 
     It checks the number of GPUs, their free memory and hardware faults, and whether a GPU has fewer active NVLinks than
     another. It waits briefly for memory to be freed. NVMLError is raised if NVML cannot be initialized. With 0 ranks,
@@ -69,7 +69,7 @@ def health_problem(nvml: Any, ranks: int) -> str:
     except nvml.NVMLError as error:
         if ranks or not isinstance(error, nvml.NVMLError_LibraryNotFound):
             raise
-        return ""
+        return None
     indices = visible_gpus(nvml)
     problems = [_gpu_problem(nvml, index, needs_memory=ranks > 0) for index in indices]
     count = len(indices) + count_mig_slices()
@@ -81,11 +81,11 @@ def health_problem(nvml: Any, ranks: int) -> str:
     problems += [
         f"GPU {index} has {count} of {max_links} NVLinks" for index, count in links.items() if 0 < count < max_links
     ]
-    return "; ".join(filter(None, problems))
+    return "; ".join(filter(None, problems)) or None
 
 
-def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
-    """Return the first problem found on GPU ``index``, or "" if there is none.
+def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str | None:
+    """Return the first problem found on GPU ``index``, or None if there is none.
 
     If ``needs_memory`` is true, at least half of the GPU's memory must be free. It waits up to
     `MEMORY_RELEASE_TIMEOUT_SECONDS` for the memory to be freed. A GPU in MIG mode is not checked.
@@ -93,7 +93,7 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
     with contextlib.suppress(nvml.NVMLError):  # older GPUs do not support MIG
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))
         if is_sliced:  # further queries require administrator rights
-            return ""
+            return None
 
     try:
         device = nvml.nvmlDeviceGetHandleByIndex(index)
@@ -119,7 +119,7 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
         _, _, _, failed = nvml.nvmlDeviceGetRemappedRows(device)
         if failed:
             return f"GPU {index} has faulty memory (row remapping failed) and needs repair"
-    return ""
+    return None
 
 
 def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:

@@ -23,8 +23,8 @@ NODE_CHECK_SCRIPT = Path("slurm/node-check.sh")
 PORTS_SEEN_ACTIVE: set[str] = set()
 
 
-def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
-    """Check memory, InfiniBand, disk, GPUs and the site's script for up to 60 s each, and return the problems or "".
+def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | None:
+    """Check memory, InfiniBand, disk, GPUs and the site's script for up to 60 s each, and return the problems or None.
 
     GPUs are checked only if ``device`` is ``cuda``. A timeout of the disk check or the script is not a problem.
 
@@ -32,7 +32,7 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
     """
     import psutil  # outside the timed checks, because imports read from the shared file system
 
-    checks: dict[str, Callable[[], str]] = {
+    checks: dict[str, Callable[[], str | None]] = {
         "the memory": partial(_check_memory, psutil.virtual_memory().available, ranks),
         "InfiniBand": _check_infiniband,
         "the local disk": _check_disk,
@@ -45,69 +45,69 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
         import pynvml
 
         checks["the NVIDIA driver"] = partial(gpus.health_problem, pynvml, ranks)
-    return "; ".join(filter(None, (_run_with_timeout(name, check) for name, check in checks.items())))
+    problems = [_run_with_timeout(name, check) for name, check in checks.items()]
+    return "; ".join(filter(None, problems)) or None
 
 
-def check_node_for_user_command(device: str) -> tuple[str, str]:
+def check_node_for_user_command(device: str) -> tuple[str | None, str | None]:
     """Check the node for a user's command, and return the site script's problem and the built-in checks' problems.
 
-    Each of the two strings is empty if there is no problem. Free memory and the number of GPUs are not checked, because
+    Each of the two values is None if there is no problem. Free memory and the number of GPUs are not checked, because
     the command's needs are unknown. It may share its GPUs with other processes of its job, and they need not be
     NVIDIA's.
     """
     return _run_with_timeout(str(NODE_CHECK_SCRIPT), _run_check_script), check_node(device, 0, skip_script=True)
 
 
-def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
-    """Run ``check`` with a timeout, and return a description of its problem or exception, or "" if it passes.
+def _run_with_timeout(name: str, check: Callable[[], str | None]) -> str | None:
+    """Run ``check`` with a timeout, and return a description of its problem or exception, or None if it passes.
 
     The check runs in a thread, which is abandoned after `CHECK_TIMEOUT_SECONDS`. A timeout normally counts as a
     problem, because an unresponsive device is faulty. However, a timeout of the disk check or the site's script returns
-    "". They may be blocked on a shared file system, and then moving to another node would not help.
+    None. They may be blocked on a shared file system, and then moving to another node would not help.
     """
     result = call_with_timeout(check, CHECK_TIMEOUT_SECONDS)
     if not result.done():
-        return "" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"
+        return None if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"
     if error := result.exception():
         return f"checking {name} failed: {error}"
     return result.result()
 
 
-def _check_memory(free: int, ranks: int) -> str:
-    """Return a problem if ``free`` bytes are less than 1 GiB per rank, otherwise an empty string."""
+def _check_memory(free: int, ranks: int) -> str | None:
+    """Return a problem if ``free`` bytes are less than 1 GiB per rank, otherwise None."""
     needed = MIN_BYTES_PER_RANK * ranks
     if free >= needed:
-        return ""
+        return None
     return f"only {free / 2**30:.1f} GiB of memory is free, but {ranks} ranks need {needed / 2**30:.0f} GiB"
 
 
-def _check_disk() -> str:
-    """Write a small temporary file and return an empty string, or raise OSError if that fails."""
+def _check_disk() -> None:
+    """Write a small temporary file, and raise OSError if that fails."""
     with tempfile.TemporaryFile() as file:
         file.write(bytes(1 << 16))
-    return ""
 
 
-def _run_check_script() -> str:
-    """Run the site's check script and return its failure, or "" if it passes, times out or does not exist.
+def _run_check_script() -> str | None:
+    """Run the site's check script and return its failure, or None if it passes, times out or does not exist.
 
     The failure message quotes the script's last line of output.
     """
     if not NODE_CHECK_SCRIPT.is_file():
-        return ""
+        return None
     # The script's child processes may use the GPUs, so kill them all before `_run_with_timeout` stops waiting.
     limit = 0.9 * CHECK_TIMEOUT_SECONDS
     started = time.monotonic()
     result = run(["timeout", "--signal=KILL", f"{limit:g}", "bash", str(NODE_CHECK_SCRIPT)], 2 * CHECK_TIMEOUT_SECONDS)
     if time.monotonic() - started >= limit:
-        return ""
+        return None
 
     last_line = (result.stdout + result.stderr).strip().rpartition("\n")[2]
-    return f"{NODE_CHECK_SCRIPT} failed: {last_line or result.returncode}" if result.returncode else ""
+    return f"{NODE_CHECK_SCRIPT} failed: {last_line or result.returncode}" if result.returncode else None
 
 
-def _check_infiniband() -> str:
-    """Return a problem if some but not all InfiniBand links that earlier calls saw active have gone down, or else "".
+def _check_infiniband() -> str | None:
+    """Return a problem if some but not all InfiniBand links that earlier calls saw active have gone down, or else None.
 
     Each call remembers the active links. A loss is reported only while some link is still active. A link that went down
     before the first check may be either faulty or unused, so it is only logged.
@@ -123,4 +123,4 @@ def _check_infiniband() -> str:
     if unplugged and up:
         names = ", ".join(sorted(unplugged))
         logger.warning(f"InfiniBand link on {names} went down after this node booted; check for a loose cable")
-    return ""
+    return None

@@ -78,7 +78,7 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     folder.mkdir()
     save_torch_state_dict(hf_weights.move_to_hf_names(model_config, model.module, dict(before)), folder)
     (folder / "config.json").write_text(json.dumps(hf_weights.build_hf_config(model_config)))
-    assert hf_weights.find_mismatch(folder, model_config) == ""
+    assert hf_weights.find_mismatch(folder, model_config) is None
 
     samples = torch.randint(0, 2000, (1, LENGTH + 1))
     with torch.no_grad():

@@ -160,8 +160,8 @@ class ForegroundWorkload(PlainCommandWorkload):
             self._signals.stop_forwarding()
 
 
-def _check_node(context: TaskContext) -> str:
-    """Return the problem that prevents the command from starting on this node, or an empty string.
+def _check_node(context: TaskContext) -> str | None:
+    """Return the problem that prevents the command from starting on this node, or None.
 
     The command would have run without the kit, so a built-in check counts only after a failure on this node.
     """

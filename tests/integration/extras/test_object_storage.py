@@ -127,7 +127,7 @@ def test_checkpoint_download_restores_all_files_and_retry_skips_existing_ones(
         (target / ".metadata").unlink()
         transfer.download_files(remote, target, progress.append)
         assert progress[0] > 3000, "progress should start with the bytes that are already downloaded"
-        assert checkpoint_problem(target) == ""
+        assert checkpoint_problem(target) is None
         progress.clear()
         shutil.rmtree(target)
 
@@ -350,7 +350,7 @@ def test_two_concurrent_upload_supervisors_upload_every_checkpoint(run: RunDir, 
     assert uploaded_steps(run) == {address: [5, 10, 15]}, (
         "the last checkpoint should be uploaded without being announced"
     )
-    assert checkpoint_problem(tmp_path / "archive/tft-50/checkpoint/step-5") == ""
+    assert checkpoint_problem(tmp_path / "archive/tft-50/checkpoint/step-5") is None
 
 
 def test_download_run_requires_manifest_and_takes_latest_completely_uploaded_checkpoint(

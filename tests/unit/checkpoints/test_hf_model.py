@@ -20,8 +20,8 @@ ROPE_PARAMETERS = {"rope_type": "llama3", "rope_theta": 500000.0, **ROPE}
 NEW_FORMAT_CONFIG = {**LLAMA_1B_CONFIG, "rope_theta": None, "rope_scaling": None, "rope_parameters": ROPE_PARAMETERS}
 
 
-def compatibility_problem(folder: Path, hf_config: Mapping[str, Any]) -> str:
-    """Return why the weights in the folder do not fit a model with this config, or "" if they fit."""
+def compatibility_problem(folder: Path, hf_config: Mapping[str, Any]) -> str | None:
+    """Return why the weights in the folder do not fit a model with this config, or None if they fit."""
     return hf_model.compatibility_problem(
         folder, hf_model.sizes_from_hf_config(hf_config), llama_weight_shapes(hf_config)
     )
@@ -31,7 +31,7 @@ def compatibility_problem(folder: Path, hf_config: Mapping[str, Any]) -> str:
 def test_hf_weights_are_compatible_with_model_of_same_sizes(tmp_path: Path, hf_config: Mapping[str, Any]) -> None:
     write_model(tmp_path, hf_config)
     sizes = hf_model.sizes_from_hf_config(LLAMA_1B_CONFIG)
-    assert compatibility_problem(tmp_path, LLAMA_1B_CONFIG) == ""
+    assert compatibility_problem(tmp_path, LLAMA_1B_CONFIG) is None
     assert hf_model.sizes_from_hf_config(hf_model.hf_config_from_sizes(sizes)) == sizes
 
 
@@ -108,7 +108,7 @@ UNTIED_CONFIG = {**TIED_CONFIG, "tie_word_embeddings": False}
 def test_hf_weight_names_with_wrapper_prefixes_are_normalized(tmp_path: Path, rename: Callable[[str], str]) -> None:
     write_model(tmp_path, UNTIED_CONFIG, rename)
     assert hf_model.read_tensor_entries(tmp_path).keys() == llama_weight_shapes(UNTIED_CONFIG).keys()
-    assert compatibility_problem(tmp_path, UNTIED_CONFIG) == ""
+    assert compatibility_problem(tmp_path, UNTIED_CONFIG) is None
 
 
 @pytest.mark.parametrize(
@@ -148,23 +148,23 @@ def test_hf_weights_that_contradict_config_json_are_rejected(tmp_path: Path) -> 
 def test_tied_embeddings_are_detected_from_weights_rather_than_config_json(tmp_path: Path) -> None:
     """Some trainers save both the embedding and the output weights, and still declare them as tied."""
     write_model(tmp_path, UNTIED_CONFIG, tie=True)
-    assert compatibility_problem(tmp_path, TIED_CONFIG) == "", "two identical tensors count as tied"
+    assert compatibility_problem(tmp_path, TIED_CONFIG) is None, "two identical tensors count as tied"
 
     with (tmp_path / "model.safetensors").open("r+b") as file:
         file.seek(-1, os.SEEK_END)
         file.write(b"x")
     assert "tied_embeddings = false" in compatibility_problem(tmp_path, TIED_CONFIG)
-    assert compatibility_problem(tmp_path, UNTIED_CONFIG) == ""
+    assert compatibility_problem(tmp_path, UNTIED_CONFIG) is None
 
     write_model(tmp_path, UNTIED_CONFIG, lambda name: "" if "embed" in name else name, tie=True)
-    assert compatibility_problem(tmp_path, TIED_CONFIG) == "", "a single saved tensor counts as tied"
+    assert compatibility_problem(tmp_path, TIED_CONFIG) is None, "a single saved tensor counts as tied"
 
 
 def test_stale_weights_index_is_ignored_if_single_weights_file_exists(tmp_path: Path) -> None:
     """On a new save, transformers deletes the old shards but not their index."""
     write_model(tmp_path, LLAMA_1B_CONFIG)
     (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
-    assert compatibility_problem(tmp_path, LLAMA_1B_CONFIG) == ""
+    assert compatibility_problem(tmp_path, LLAMA_1B_CONFIG) is None
 
 
 @pytest.mark.parametrize(

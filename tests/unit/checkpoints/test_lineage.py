@@ -10,7 +10,7 @@ from launcher.checkpoints import lineage
 
 
 def test_only_a_checkpoint_of_another_quorum_is_superseded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("launcher.checkpoints.on_disk.checkpoint_problem", lambda folder: "")
+    monkeypatch.setattr("launcher.checkpoints.on_disk.checkpoint_problem", lambda folder: None)
     lineages = {10: ((0, 1),), 20: ((0, 1), (12, 2)), 25: (), 30: ((0, 1), (10, 3)), 40: ((0, 1), (10, 3), (30, 5))}
     for step, quorums in lineages.items():
         (tmp_path / f"step-{step}").mkdir()

@@ -28,11 +28,11 @@ def test_read_json_returns_none_for_missing_file_but_rejects_corrupt_file(tmp_pa
         read_json(path)
 
 
-@pytest.mark.parametrize(("error_number", "message"), [(errno.EDQUOT, "Disk quota exceeded"), (errno.EACCES, "")])
+@pytest.mark.parametrize(("error_number", "message"), [(errno.EDQUOT, "Disk quota exceeded"), (errno.EACCES, None)])
 def test_probe_disk_full_reports_exceeded_quota_but_not_permission_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_number: int, message: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_number: int, message: str | None
 ) -> None:
-    assert probe_disk_full(tmp_path) == ""
+    assert probe_disk_full(tmp_path) is None
 
     def failing_fsync(fd: int) -> None:
         raise OSError(error_number, "")

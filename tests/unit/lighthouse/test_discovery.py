@@ -48,7 +48,7 @@ def test_plain_torchft_lighthouse_at_default_url_is_used_only_if_it_responds_and
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
     server.shutdown()  # returns before the port is closed
-    eventually(lambda: "refused" in status_problem(url), 20, "the port is closed", 0.01)
+    eventually(lambda: "refused" in (status_problem(url) or ""), 20, "the port is closed", 0.01)
     with pytest.raises(NoLighthouseError, match=f"and none responds at {url} .Connection refused"):
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
@@ -137,7 +137,7 @@ def test_explicit_lighthouse_url_unknown_to_outputs_directory_is_used_with_a_no_
 def test_find_idle_lighthouse_returns_claimed_lighthouse_only_after_its_run_ends(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(discovery, "status_problem", lambda url: "")
+    monkeypatch.setattr(discovery, "status_problem", lambda url: None)
     for number, url in enumerate(urls, start=7):
         LighthouseDir.for_url(Outputs(tmp_path), url).claim(number, "hsdp", Slurm(fake_run))
 
@@ -153,7 +153,7 @@ def test_find_idle_lighthouse_returns_claimed_lighthouse_only_after_its_run_ends
 def test_find_idle_lighthouse_skips_stale_address_whose_port_another_lighthouse_now_uses(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(discovery, "status_problem", lambda url: "")
+    monkeypatch.setattr(discovery, "status_problem", lambda url: None)
     killed = Address(url=urls[0], host="login", pid=1, identity="", user=getpass.getuser())
     LighthouseDir.for_url(Outputs(tmp_path), urls[0]).publish(killed, "killed")
     idle_lighthouse = find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run))

@@ -74,7 +74,7 @@ def test_error_for_unreachable_new_lighthouse_suggests_checking_lighthouse_host_
     assert "if `lighthouse_host` is set, it must be an address of this machine" in process._unreachable_reason(
         folder, 7
     )
-    assert process._unreachable_reason(folder, 8) == ""
+    assert process._unreachable_reason(folder, 8) is None
 
 
 def test_lighthouse_name_of_another_user_is_rejected_if_running_or_directory_is_unwritable(

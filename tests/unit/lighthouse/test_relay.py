@@ -225,7 +225,7 @@ def test_relay_serves_name_and_status_without_authentication(servers: list[EchoS
     assert query_name(url) == "me"
     assert status_problem(url), "the server behind the relay is down"
     addresses.append(servers[0].address)
-    assert status_problem(url) == ""
+    assert status_problem(url) is None
     assert b"a:" not in send(relay, b"GET /status HTTP/1.1\r\n\r\nPOST /replica/a/kill HTTP/1.1\r\n\r\n")
 
 

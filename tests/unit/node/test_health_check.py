@@ -17,7 +17,7 @@ from tests.support.nvml import Nvml
 
 def test_health_check_passes_on_healthy_gpu_node(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
-    assert health_check.check_node("cuda", 3) == ""
+    assert health_check.check_node("cuda", 3) is None
 
 
 @pytest.mark.parametrize("names", ["GPU-0abcdef0-1111,GPU-2abcdef0-1111", "GPU-0,GPU-2", "MIG-1,MIG-2"])
@@ -25,14 +25,14 @@ def test_health_check_counts_visible_gpus_given_as_uuids_or_mig_slices(
     nvml: Nvml, monkeypatch: pytest.MonkeyPatch, names: str
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", names)
-    assert health_check.check_node("cuda", 2) == ""
+    assert health_check.check_node("cuda", 2) is None
     assert health_check.check_node("cuda", 3) == "found 2 GPUs but need 3"
 
 
 def test_health_check_accepts_mig_gpu_without_memory_information(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
     nvml.sliced.add(5)
-    assert health_check.check_node("cuda", 1) == ""
+    assert health_check.check_node("cuda", 1) is None
 
 
 def write_infiniband_ports(folder: Path, **ports: tuple[str, str, int]) -> Path:
@@ -60,21 +60,21 @@ def test_health_check_fails_on_newly_lost_infiniband_link_unless_all_links_are_d
         mlx5_4=(down, "InfiniBand", 1),  # unplugged, possibly long ago
     )
     monkeypatch.setattr("launcher.common.hardware.infiniband.SYSFS_DIR", folder)
-    assert health_check.check_node("cpu", 1) == ""
+    assert health_check.check_node("cpu", 1) is None
     assert "link on mlx5_4 went down" in capsys.readouterr().err
 
     write_infiniband_ports(tmp_path, mlx5_3=(down, "InfiniBand", 1))
     assert health_check.check_node("cpu", 1) == "InfiniBand link lost on mlx5_3"
 
     write_infiniband_ports(tmp_path, mlx5_0=(down, "InfiniBand", 3))
-    assert health_check.check_node("cpu", 1) == "", "the whole network is down, and another node would not help"
+    assert health_check.check_node("cpu", 1) is None, "the whole network is down, and another node would not help"
 
 
 def test_health_check_waits_for_killed_ranks_to_free_gpu_memory(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     monkeypatch.setattr(gpus, "MEMORY_RELEASE_TIMEOUT_SECONDS", 60.0)
     replace_sleep(monkeypatch, lambda seconds: nvml.free.clear())
-    assert health_check.check_node("cuda", 1) == ""
+    assert health_check.check_node("cuda", 1) is None
 
 
 def test_health_check_reports_gpu_that_needs_reset(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ def test_health_check_reports_gpu_that_needs_reset(nvml: Nvml, monkeypatch: pyte
 def test_health_check_accepts_gpu_with_pending_row_remap(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.rows[2] = 0, 1, 1, 0
-    assert health_check.check_node("cuda", 3) == ""
+    assert health_check.check_node("cuda", 3) is None
 
 
 def test_health_check_reports_broken_nvlink(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,7 +117,7 @@ def test_health_check_passes_even_if_disk_check_and_site_check_script_time_out(
     Path("slurm/node-check.sh").write_text("exec sleep 5\n")
     release = threading.Event()
     monkeypatch.setattr("tempfile.TemporaryFile", lambda: release.wait(10))
-    assert health_check.check_node("cpu", 1) == ""
+    assert health_check.check_node("cpu", 1) is None
     release.set()
 
 
@@ -129,7 +129,7 @@ def test_health_check_kills_child_processes_of_timed_out_site_check_script(
     monkeypatch.setattr(health_check, "CHECK_TIMEOUT_SECONDS", 1.0)
     Path("slurm").mkdir()
     Path("slurm/node-check.sh").write_text("sleep 7.25 & sleep 7.25\n")
-    assert health_check.check_node("cpu", 1) == ""
+    assert health_check.check_node("cpu", 1) is None
 
     def children_have_exited() -> bool:
         return not [
@@ -173,9 +173,9 @@ def test_health_check_reports_hung_nvidia_driver_after_timeout(nvml: Nvml, monke
 def test_health_check_for_user_command_accepts_busy_gpu_but_reports_faulty_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     assert "another process is using it" in health_check.check_node("cuda", 1)
-    assert health_check.check_node_for_user_command("cuda") == ("", "")
+    assert health_check.check_node_for_user_command("cuda") == (None, None)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
-    assert health_check.check_node_for_user_command("cuda") == ("", "GPU 5 is not responding (GPU is lost)")
+    assert health_check.check_node_for_user_command("cuda") == (None, "GPU 5 is not responding (GPU is lost)")
 
 
 def test_health_check_accepts_missing_nvidia_library_only_for_user_command(
@@ -189,4 +189,4 @@ def test_health_check_accepts_missing_nvidia_library_only_for_user_command(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(pynvml, "nvmlInit", fail)
     assert health_check.check_node("cuda", 1)
-    assert health_check.check_node_for_user_command("cuda") == ("", "")
+    assert health_check.check_node_for_user_command("cuda") == (None, None)

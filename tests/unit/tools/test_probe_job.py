@@ -234,7 +234,7 @@ def test_doctor_opens_placeholder_listener_if_there_is_no_lighthouse(tmp_path: P
     settings = resolve_settings({"lighthouse_host": host, "outputs": str(tmp_path)}, {})
     with probe_job.lighthouse_or_placeholder(settings) as url:
         assert parse_url(url)[0] == host
-        assert connection_problem(url) == ""
+        assert connection_problem(url) is None
 
 
 def has_ipv6() -> bool:

@@ -19,7 +19,12 @@ from launcher.common.files import exists_in_listing
 from launcher.extras.hooks.rank_records import ENDED_SUFFIX, NODES_DIR, RankRecord, read_records
 from launcher.extras.own_command.processes import node_watcher
 from launcher.node.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
-from launcher.node.hangs.rank_stacks import PROFILE_TIMEOUT_BASE_SECONDS, PROFILE_TIMEOUT_FACTOR
+from launcher.node.hangs.rank_stacks import (
+    PROFILE_TIMEOUT_BASE_SECONDS,
+    PROFILE_TIMEOUT_FACTOR,
+    ProfileError,
+    parse_profile_response,
+)
 
 #: Timeout for a node watcher's response. It must be below the 15 s for which `launcher stacks` waits.
 RESPONSE_TIMEOUT_SECONDS = 12.0
@@ -75,21 +80,21 @@ class RemoteNodes:
             threading.Thread(target=_terminate_node, args=(folder,), daemon=True).start()
         return bool(folders)
 
-    def profile(self, number: int, seconds: float, path: str) -> str | None:
-        """Wait while a rank is profiled into ``path``, and return an error, "" on success, or None if not found."""
+    def profile(self, number: int, seconds: float, path: str) -> bool:
+        """Profile a remote rank, like `Ranks.profile`."""
         folder = next((folder for folder in self.folders() if number in read_records(folder)), None)
         if folder is None:
-            return None
+            return False
         request = {"do": "profile", "rank": number, "seconds": seconds}
         response = node_watcher.send_request(
             folder, request, PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS + RESPONSE_TIMEOUT_SECONDS
         )
         if response is None:
-            return f"rank {number} wrote no profile: {folder.name} did not respond"
-        problem: str | None = response["problem"]
-        if problem == "":
+            raise ProfileError(f"rank {number} wrote no profile: {folder.name} did not respond")
+        is_found = parse_profile_response(response["problem"])
+        if is_found:
             os.replace(node_watcher.profile_file(folder, number), path)
-        return problem
+        return is_found
 
 
 def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
