@@ -50,7 +50,10 @@ class ConfigFieldsError(ValueError):
     """A config file has invalid fields. The message has one line per field."""
 
     def __init__(self, problems: Mapping[str, str]) -> None:
-        """Store ``problems``, which maps each invalid field or section to its error, and join them as the message."""
+        """Store ``problems``, and join them as the message.
+
+        ``problems`` maps each invalid field or section to its error.
+        """
         super().__init__("\n".join(problems.values()))
         self.problems = problems
 
@@ -65,7 +68,10 @@ def field_names(section: type[Any], prefix: str = "") -> Iterator[str]:
 
 
 def check_fields(config: type[Any], values: Mapping[str, Any]) -> None:
-    """Raise ConfigFieldsError for unknown fields or sections in ``values``, and for mistyped scalar fields."""
+    """Validate the fields in ``values``.
+
+    Raises ConfigFieldsError for unknown fields or sections, and for mistyped scalar fields.
+    """
     problems = dict(_misspelled_sections(config, values))
     for name, value, field in _iter_values(config, {key: part for key, part in values.items() if key not in problems}):
         if problem := _field_problem(config, name, value, field):
@@ -96,7 +102,10 @@ def _iter_values(
 
 
 def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str | None:
-    """Return an error for an unknown field, a non-table section or a mistyped non-default scalar, or else None."""
+    """Return the error for an invalid field, or None.
+
+    Unknown fields, sections that are not tables, and mistyped non-default scalars are invalid.
+    """
     if field is None:
         return unknown_field_message(name, list(field_names(config)))
     if _is_section(field):
@@ -114,7 +123,10 @@ def _is_section(field: Field[Any]) -> bool:
 
 
 def unknown_field_message(name: str, known: Collection[str]) -> str:
-    """Return the error for a field that torchtitan 0.2.2 lacks, with its new name or a close match if there is one."""
+    """Return the error for a field that torchtitan 0.2.2 lacks.
+
+    It includes the field's new name or a close match, if there is one.
+    """
     if new_name := RENAMED.get(name) or _find_in_other_section(name, known):
         return f"{name} is now {new_name}"
     matches = difflib.get_close_matches(name, known, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
@@ -122,7 +134,10 @@ def unknown_field_message(name: str, known: Collection[str]) -> str:
 
 
 def _find_in_other_section(name: str, known: Collection[str]) -> str:
-    """Return the only field in ``known`` that has this name in another section, or "" if there is not exactly one."""
+    """Return the field in ``known`` that has this name in another section.
+
+    The result is "" unless there is exactly one.
+    """
     for suffix in (name, name.partition(".")[2]):
         matches = [candidate for candidate in known if candidate.endswith(f".{suffix}")]
         if len(matches) == 1:

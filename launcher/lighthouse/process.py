@@ -43,9 +43,10 @@ CGROUP_FILE = Path("/proc/self/cgroup")
 
 
 def early_exit_risk(run: CommandRunner = run) -> str:
-    """Return why a background process might be killed early (a Slurm job, a CPU limit or logout), or else "".
+    """Return why a background process might be killed early, or "".
 
-    The logout check queries systemd's ``KillUserProcesses``. Only the first reason that applies is returned.
+    The possible causes are a Slurm job, a CPU limit and logout. The logout check queries systemd's
+    ``KillUserProcesses``. Only the first reason that applies is returned.
     """
     if "SLURMD_NODENAME" in os.environ:
         return "this shell runs inside a Slurm job, and its processes are killed when that job ends"
@@ -61,19 +62,21 @@ def early_exit_risk(run: CommandRunner = run) -> str:
 
 
 def _survives_logout() -> bool:
-    """Return True if this process runs outside the login session and its user has systemd lingering enabled.
+    """Return True if this process survives a logout.
 
-    Surviving a logout with ``KillUserProcesses`` requires both, because systemd kills everything in the login session
-    even if lingering is enabled.
+    It must run outside the login session, and its user must have systemd lingering enabled. Surviving a logout with
+    ``KillUserProcesses`` requires both, because systemd kills everything in the login session even if lingering is
+    enabled.
     """
     is_outside_session = "/user@" in CGROUP_FILE.read_text()
     return is_outside_session and (LINGER_DIR / getpass.getuser()).exists()
 
 
 def check_name_ownership(folder: LighthouseDir) -> None:
-    """Raise UsageError if the lighthouse directory is not writable or another user's lighthouse is running in it.
+    """Check that this user may use the lighthouse directory.
 
-    Replacing that lighthouse would stop it and leave its run with a guardian that has no permission to manage the run.
+    Raises UsageError if it is not writable, or if another user's lighthouse is running in it. Replacing that lighthouse
+    would stop it and leave its run with a guardian that has no permission to manage the run.
     """
     is_read_only = folder.path.exists() and not os.access(folder.path, os.W_OK)
     address = None if is_read_only else folder.address()
@@ -88,7 +91,9 @@ def check_name_ownership(folder: LighthouseDir) -> None:
 
 
 def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
-    """Start a detached lighthouse and return its address if it responds in time, or else terminate it and raise.
+    """Start a detached lighthouse, and return its address.
+
+    If it does not respond in time, it is terminated and an error is raised.
 
     Args:
         args: The command-line arguments, starting with ``lighthouse``. ``--detach`` is removed.
@@ -104,7 +109,10 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
 def start_supervisor(
     command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None
 ) -> Address:
-    """Run a supervisor's ``command`` in the background, with the results that `start_lighthouse` describes."""
+    """Run a supervisor's ``command`` in the background.
+
+    `start_lighthouse` describes the results.
+    """
     folder.path.mkdir(parents=True, exist_ok=True)
     with log_path.open("ab") as log:
         log_offset = log.tell()
@@ -144,7 +152,10 @@ def _has_wrong_address(folder: LighthouseDir, pid: int) -> bool:
 
 
 def _unreachable_reason(folder: LighthouseDir, pid: int) -> str | None:
-    """Probe the lighthouse of supervisor ``pid`` and return its problem, or None if it is up or not yet published."""
+    """Probe the lighthouse of supervisor ``pid``, and return its problem.
+
+    The result is None if the lighthouse is up or not yet published.
+    """
     address = folder.address()
     if address is None or address.pid != pid or not (problem := status_problem(address.url)):
         return None
@@ -155,7 +166,10 @@ def _unreachable_reason(folder: LighthouseDir, pid: int) -> str | None:
 
 
 def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
-    """Return the address that supervisor ``pid`` published if the lighthouse responds there, otherwise None."""
+    """Return the address that supervisor ``pid`` published.
+
+    The result is None unless the lighthouse responds there.
+    """
     address = folder.address()
     if address is None or address.pid != pid or folder.reachability_problem(address.url) or status_problem(address.url):
         return None
@@ -163,10 +177,10 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """Stop the lighthouse in ``folder`` without a takeover, withdraw its address, and return whether it was running.
+    """Stop the lighthouse in ``folder``, and return whether it was running.
 
-    A lighthouse that a replica group hosts exits as soon as it reads the withdrawal. Any other lighthouse must be on
-    this machine, or else QueryError is raised.
+    Its address is withdrawn, and no takeover follows. A lighthouse that a replica group hosts exits as soon as it reads
+    the withdrawal. Any other lighthouse must be on this machine, or else QueryError is raised.
     """
     generation = folder.latest_generation()
     address = folder.address()

@@ -33,9 +33,10 @@ RECOVERY_ACTIONS = {1: "a reset", 2: "a node reboot", 6: "a bus reset", 7: "a no
 
 
 def visible_gpus(nvml: Any) -> list[int]:
-    """Return the GPU indices that CUDA_VISIBLE_DEVICES selects, excluding MIG slices, or all if it is unset or empty.
+    """Return the GPU indices that CUDA_VISIBLE_DEVICES selects.
 
-    The variable may list GPUs by index or by UUID prefix. Indices are returned without checking that they exist.
+    MIG slices are excluded. An unset or empty variable selects all GPUs. The variable may list GPUs by index or by UUID
+    prefix. Indices are returned without checking that they exist.
     """
     names = _cuda_visible_devices()
     if names and all(name.isdecimal() for name in names):
@@ -50,7 +51,10 @@ def _cuda_visible_devices() -> list[str]:
 
 
 def count_mig_slices() -> int:
-    """Count the MIG slices listed in CUDA_VISIBLE_DEVICES, because NVML reports few details to unprivileged users."""
+    """Count the MIG slices listed in CUDA_VISIBLE_DEVICES.
+
+    NVML reports few details about them to unprivileged users.
+    """
     return sum(name.startswith("MIG-") for name in _cuda_visible_devices())
 
 
@@ -123,7 +127,10 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str | None:
 
 
 def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
-    """Yield 1 for each NVLink of a GPU that is up and 0 for each that is down, stopping silently at any NVML error."""
+    """Yield the state of each NVLink of a GPU: 1 for up, and 0 for down.
+
+    Any NVML error silently ends the iteration.
+    """
     with contextlib.suppress(nvml.NVMLError):  # raised after the GPU's last link
         for link in range(nvml.NVML_NVLINK_MAX_LINKS):
             yield nvml.nvmlDeviceGetNvLinkState(nvml.nvmlDeviceGetHandleByIndex(index), link)
@@ -133,7 +140,10 @@ def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
 
 
 def sample_in_background(device: str, record: RecordEvent) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which a thread passes GPU throttling and Xid errors to ``record``, if on ``cuda``."""
+    """Return a context that samples the GPUs in a thread.
+
+    The thread passes throttling and Xid errors to ``record``. It runs only on ``cuda``.
+    """
     return (
         background_thread(partial(_sample_loop, record), FINAL_SAMPLE_TIMEOUT_SECONDS)
         if device == "cuda"
@@ -142,9 +152,10 @@ def sample_in_background(device: str, record: RecordEvent) -> contextlib.Abstrac
 
 
 def _sample_loop(record: RecordEvent, stop: threading.Event) -> None:
-    """Record Xid errors and throttling every 15 s and once more after ``stop``, or nothing if NVML setup fails.
+    """Record Xid errors and throttling every 15 s.
 
-    The final sample catches a GPU error that killed a rank.
+    A last sample follows ``stop``. Nothing is recorded if NVML setup fails. The final sample catches a GPU error that
+    killed a rank.
     """
     import pynvml as nvml
 

@@ -24,9 +24,10 @@ PORTS_SEEN_ACTIVE: set[str] = set()
 
 
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | None:
-    """Check memory, InfiniBand, disk, GPUs and the site's script for up to 60 s each, and return the problems or None.
+    """Check this node's health, and return its problems or None.
 
-    GPUs are checked only if ``device`` is ``cuda``. A timeout of the disk check or the script is not a problem.
+    The memory, InfiniBand, the disk, the GPUs and the site's script get up to 60 s each. GPUs are checked only if
+    ``device`` is ``cuda``. A timeout of the disk check or the script is not a problem.
 
     ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
     """
@@ -50,17 +51,17 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | N
 
 
 def check_node_for_user_command(device: str) -> tuple[str | None, str | None]:
-    """Check the node for a user's command, and return the site script's problem and the built-in checks' problems.
+    """Check the node for a user's command.
 
-    Each of the two values is None if there is no problem. Free memory and the number of GPUs are not checked, because
-    the command's needs are unknown. It may share its GPUs with other processes of its job, and they need not be
-    NVIDIA's.
+    Returns the site script's problem and the built-in checks' problems. Each of the two values is None if there is no
+    problem. Free memory and the number of GPUs are not checked, because the command's needs are unknown. It may share
+    its GPUs with other processes of its job, and they need not be NVIDIA's.
     """
     return _run_with_timeout(str(NODE_CHECK_SCRIPT), _run_check_script), check_node(device, 0, skip_script=True)
 
 
 def _run_with_timeout(name: str, check: Callable[[], str | None]) -> str | None:
-    """Run ``check`` with a timeout, and return a description of its problem or exception, or None if it passes.
+    """Run ``check``, and describe its problem or exception, or return None.
 
     The check runs in a thread, which is abandoned after `CHECK_TIMEOUT_SECONDS`. A timeout normally counts as a
     problem, because an unresponsive device is faulty. However, a timeout of the disk check or the site's script returns
@@ -89,9 +90,10 @@ def _check_disk() -> None:
 
 
 def _run_check_script() -> str | None:
-    """Run the site's check script and return its failure, or None if it passes, times out or does not exist.
+    """Run the site's check script, and return its failure.
 
-    The failure message quotes the script's last line of output.
+    The result is None if the script passes, times out or does not exist. The failure message quotes the script's last
+    line of output.
     """
     if not NODE_CHECK_SCRIPT.is_file():
         return None
@@ -107,7 +109,7 @@ def _run_check_script() -> str | None:
 
 
 def _check_infiniband() -> str | None:
-    """Return a problem if some but not all InfiniBand links that earlier calls saw active have gone down, or else None.
+    """Return a problem if InfiniBand links went down since an earlier call, or None.
 
     Each call remembers the active links. A loss is reported only while some link is still active. A link that went down
     before the first check may be either faulty or unused, so it is only logged.

@@ -96,7 +96,9 @@ def _merge_failures(results: Sequence[list[Failure] | None]) -> list[Failure]:
 def inspect_all_ranks(
     handles: Sequence[NodeRanks], *, with_stacks: bool = True, is_last: bool = False
 ) -> list[RankSnapshot]:
-    """Inspect all nodes in parallel and return snapshots in rank order, resuming stopped ranks if ``is_last``.
+    """Inspect all nodes in parallel, and return snapshots in rank order.
+
+    With ``is_last``, stopped ranks are resumed.
 
     Args:
         with_stacks: Whether to include stack traces.

@@ -82,13 +82,19 @@ def report_recovery(attempt: Attempt, recovery: Recovery) -> None:
 
 
 def has_any_group_passed(context: TaskContext, step: int) -> bool:
-    """Return True if recent events show that any of the run's original groups trained more than ``step`` steps."""
+    """Return True if a group has trained more than ``step`` steps.
+
+    Only the recent events of the run's original groups count.
+    """
     groups = range(context.manifest.group_size)
     return any(highest_trained_step(read_recent_events(context.run.events(group))) > step for group in groups)
 
 
 def _is_other_group_ready(context: TaskContext) -> bool:
-    """Return True if another of the run's original groups is waiting to train, which suggests that the code works."""
+    """Return True if another of the run's original groups is waiting to train.
+
+    That suggests that the code works.
+    """
     for group in range(context.manifest.group_size):
         if group == context.replica:
             continue

@@ -35,9 +35,10 @@ def run_with_timeout(
     on_progress: OnProgress = lambda count: None,
     idle_timeout: float = REQUEST_TIMEOUT_SECONDS,
 ) -> Any:
-    """Return the result of ``operation``, run in a thread that is abandoned if it stalls, or raise StorageError.
+    """Return the result of ``operation``, or raise StorageError.
 
-    A thread cannot be cancelled, so an operation that times out is abandoned and may run until the process exits.
+    The operation runs in a thread, which cannot be cancelled. If it stalls, it is abandoned and may run until the
+    process exits.
 
     Args:
         address: URL of the remote folder.
@@ -82,10 +83,11 @@ def check_writable(address: str) -> None:
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """Test access to a folder by listing it and then writing, reading back and trying to delete a probe object.
+    """Test access to a folder.
 
-    If an existing probe object cannot be overwritten, or a concurrent probe deletes the object, the test is repeated
-    once under a random name. Raises the storage client's error if access fails.
+    The test lists the folder, and then writes, reads back and tries to delete a probe object. If an existing probe
+    object cannot be overwritten, or a concurrent probe deletes the object, the test is repeated once under a random
+    name. Raises the storage client's error if access fails.
     """
     folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:
@@ -121,7 +123,10 @@ def read_remote_run(address: str) -> dict[str, Any]:
     """
 
     def read_run(folder: RemoteFolder, on_progress: OnProgress) -> dict[str, Any]:
-        """Return the run's metadata files and uploaded steps, or the folder's entry names if it has no run.json."""
+        """Return the run's metadata files and uploaded steps.
+
+        For a folder without run.json, the result has the folder's entry names instead.
+        """
         names = folder.list()
         if "run.json" not in names:
             return {"others": sorted(name for name in names if not name.startswith("."))}
@@ -135,16 +140,19 @@ def read_remote_run(address: str) -> dict[str, Any]:
 
 
 def require_unused_address(address: str) -> None:
-    """Query the bucket, and raise UsageError if a run is stored at the address or StorageError if the query fails.
+    """Raise UsageError if the bucket has a run at the address.
 
-    The address may be taken because another cluster can use the same job IDs.
+    Raises StorageError if the query fails. The address may be taken because another cluster can use the same job IDs.
     """
     if "files" in read_remote_run(address):
         raise UsageError(f"{address} contains checkpoints from another run; choose a different folder with --storage")
 
 
 def format_storage_error(error: Exception) -> str:
-    """Format an error as one truncated line with likely secrets redacted, but return a `KitError` message unchanged."""
+    """Format an error as one truncated line, with likely secrets redacted.
+
+    The message of a `KitError` is returned unchanged.
+    """
     if isinstance(error, KitError):
         return str(error)
     text = " ".join(str(error).partition("Debug source:")[0].split()) or type(error).__name__
