@@ -11,7 +11,8 @@ import numpy as np
 from launcher.data.tokens import HEADER, TokenFileInfo, map_in_threads, token_files
 
 #: Size in an index file of one document length and of one document offset.
-LENGTH_BYTES, OFFSET_BYTES = 4, 8
+LENGTH_BYTES = 4
+OFFSET_BYTES = 8
 
 
 class DocumentIndex(NamedTuple):

@@ -162,7 +162,7 @@ def _describe_size(indexes: Sequence[document_index.DocumentIndex]) -> str:
 
 def _describe_duplicates(indexes: Sequence[document_index.DocumentIndex]) -> Iterator[str]:
     """Yield at most one warning if sampling finds identical files or a significant number of duplicate documents."""
-    if identical := [*overlap.identical_files(indexes)]:
+    if identical := list(overlap.identical_files(indexes)):
         first, second = identical[0]
         others = f" {len(identical) - 1:,} other files are also duplicates." if len(identical) > 1 else ""
         yield (

@@ -297,7 +297,8 @@ def parse_fields(record: str) -> dict[str, str]:
 
 def is_compatible_node(node: Node, own: Node) -> bool:
     """Return True if ``node`` has the same GPU types as ``own``, at least as many GPUs, and a partition in common."""
-    return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and bool({*node.partitions} & {*own.partitions})
+    shares_partition = bool(set(node.partitions) & set(own.partitions))
+    return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and shares_partition
 
 
 def is_preempted(job: Mapping[str, str]) -> bool:

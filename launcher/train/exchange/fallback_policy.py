@@ -96,7 +96,8 @@ class FallbackPolicy:
             RankExit: NCCL failed and this node has lost a network port, so the group must move.
             RuntimeError: Another rank exits for that reason, so a new quorum is needed.
         """
-        previous_ids, self._member_ids = self._member_ids, member_ids
+        previous_ids = self._member_ids
+        self._member_ids = member_ids
         if not previous_ids <= member_ids:  # The loss of a member explains the failures.
             self._failures = 0
             self._has_failed = self._has_failed_heal = False

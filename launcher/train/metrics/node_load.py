@@ -62,10 +62,12 @@ class NodeLoad:
             ``delayed``, the seconds per step spent waiting for a CPU, and ``sends``, the bytes per second of the
             fastest connection to another node. ``sends`` is omitted if no such connection sent enough data.
         """
-        before, self._cpu_wait = self._cpu_wait, cpu_wait_seconds()
+        before = self._cpu_wait
+        self._cpu_wait = cpu_wait_seconds()
         load: LoadReport = {"delayed": round((self._cpu_wait - before) / steps, 4)}
 
-        sent_before, self._send_stats = self._send_stats, dict(tcp_send_stats())
+        sent_before = self._send_stats
+        self._send_stats = dict(tcp_send_stats())
         speeds = []
         for addresses, (acked, busy) in self._send_stats.items():
             earlier = sent_before.get(addresses, TcpSendStats(0, 0))

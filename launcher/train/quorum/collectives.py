@@ -124,7 +124,8 @@ class CommitVote:
         """Call ``should_commit``, which must call `cast`, and return its result and the sum of ``words``."""
         self._words = words
         is_committed = should_commit()
-        total, self._words = self._words, ()
+        total = self._words
+        self._words = ()
         return is_committed, total
 
     def cast(self, agrees: bool) -> bool:

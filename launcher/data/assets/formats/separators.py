@@ -26,7 +26,7 @@ def separator_warning(text: str, special_tokens: Collection[str], *, is_plain_te
         special_tokens: Tokens to ignore because they will be encoded as special tokens.
         is_plain_text: Whether rule lines, such as `=====`, may also be separators.
     """
-    marks = Counter[str](SPECIAL_TOKEN_PATTERN.findall(text))
+    marks: Counter[str] = Counter(SPECIAL_TOKEN_PATTERN.findall(text))
     if is_plain_text:
         rules = Counter(rule[0].strip() for rule in RULE_LINE_PATTERN.finditer(text))
         marks.update({rule: count for rule, count in rules.items() if count >= MIN_RULE_LINES})
