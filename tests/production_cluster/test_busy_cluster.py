@@ -27,8 +27,8 @@ def test_run_finishes_despite_queue_reboot_and_power_loss_at_quota(start_cluster
     profile = cluster.put("mine.yaml", "start_wait: 5\nmin_step_seconds: 1\nvariables: {FROM_PROFILE: 'yes'}\n")
     cluster.run(LIGHTHOUSE_UP)
     job = cluster.run(
-        "TFT_MICRO_BATCHES_PER_GROUP=auto TFT_BATCH_SCHEDULE=elastic "
-        f"sbatch --parsable --array=0-1 {JOB_SCRIPT} --profile ~/mine.yaml --training.steps 180"
+        f"sbatch --parsable --array=0-1 {JOB_SCRIPT} --micro-batches-per-group auto --batch-schedule elastic "
+        "--profile ~/mine.yaml --training.steps 180"
     )
     run = cluster.outputs.run_for_array(int(job))
 

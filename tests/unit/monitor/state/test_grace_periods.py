@@ -2,7 +2,7 @@
 
 import pytest
 
-from launcher.monitor.state.late_groups import overdue_groups
+from launcher.monitor.state.late_groups import hung_members
 from tests.support.events import add_commits, add_event, add_quorum_wait, training_state
 
 
@@ -15,11 +15,11 @@ def test_group_is_not_hung_until_its_last_rank_has_stopped_retrying_data(rank: i
     add_event(state, 110.6, "gathered", 1, seconds=0.1)
     add_quorum_wait(state, 111.0, 0)
     add_event(state, 120.0, "busy", 1, rank=3, what="")
-    assert not overdue_groups(state, 350.0)
+    assert not hung_members(state, 350.0)
 
     add_event(state, 350.0, "busy", 1, rank=rank, what="")
-    assert not overdue_groups(state, 351.0)
-    assert list(overdue_groups(state, 500.0)) == [1]
+    assert not hung_members(state, 351.0)
+    assert list(hung_members(state, 500.0)) == [1]
 
 
 def test_commit_ends_a_heal_whose_end_no_rank_reports() -> None:
@@ -28,4 +28,4 @@ def test_commit_ends_a_heal_whose_end_no_rank_reports() -> None:
     add_commits(state, 110.5, 20, 0, 1)
     add_event(state, 110.6, "busy", 1, rank=0, what="")
     add_quorum_wait(state, 111.0, 0)
-    assert list(overdue_groups(state, 350.0)) == [1]
+    assert list(hung_members(state, 350.0)) == [1]
