@@ -10,6 +10,7 @@ import pytest
 
 from launcher.node.launch_spec import GPU_ENV_DEFAULTS, NO_WATCHDOG_ENV, TORCHFT_ENV_DEFAULTS
 from launcher.node.transport_choice import ORDERED_LAUNCH_ENV
+from tests.support.privileges import SOCKET_FILTERS
 from tests.support.workspace import Workspace
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ def inject(shell: Workspace, point: str, *faults: str) -> list[Outcome]:
 
 
 @pytest.mark.parametrize("point", ["rendezvous", "initialization", "first-send", "first-allreduce", "step", "heal"])
+@pytest.mark.needs(SOCKET_FILTERS)
 def test_lost_member_frees_the_others_without_a_fallback_or_a_leak(shell: Workspace, point: str) -> None:
     faults = "power:0", "power:2", "kill:0", "kill:2"
     outcomes = inject(shell, point, *faults)

@@ -1,4 +1,4 @@
-"""Drop the packets that arrive at this process's own sockets, which needs no privileges."""
+"""Drop the packets that arrive at this process's own sockets. Tests that do so need `SOCKET_FILTERS`."""
 
 from __future__ import annotations
 

@@ -15,6 +15,7 @@ from launcher.common.system import wait_until
 from launcher.train.exchange import peer_watch
 from launcher.train.exchange.peer_watch import MAX_SILENT_PINGS, PING_FAN_OUT, PeerWatch
 from tests.support.packet_loss import accept_packets, drop_packets
+from tests.support.privileges import SOCKET_FILTERS
 
 
 @contextlib.contextmanager
@@ -96,6 +97,7 @@ def test_disconnect_of_one_peer_watch_reports_loss_and_sets_has_late_member_in_e
             assert watch.has_late_member
 
 
+@pytest.mark.needs(SOCKET_FILTERS)
 def test_peer_watch_survives_three_lost_probes_in_a_row_but_reports_a_silent_node() -> None:
     with members(2) as ((watch, false_loss), (lossy, _)), members(2) as ((_, loss), (silent, _)):
         drop_packets(lossy._peers[0])

@@ -25,6 +25,7 @@ from launcher.train.exchange.peer_watch import PeerWatch
 from launcher.train.exchange.rendezvous import POLL_INTERVAL_SECONDS, AbandonableCall, connect_store, dup_inet_socket
 from tests.support.exchange import member_processes, receive_result
 from tests.support.packet_loss import lose_power
+from tests.support.privileges import SOCKET_FILTERS
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -124,6 +125,7 @@ def join_and_lose_member(
 @pytest.mark.parametrize(
     "point", ["store", *(pytest.param(each, marks=pytest.mark.release) for each in ("gloo", "addresses", "watch"))]
 )
+@pytest.mark.needs(SOCKET_FILTERS)
 def test_member_lost_in_gloo_rendezvous_frees_the_other_and_leaks_nothing(point: str) -> None:
     with contextlib.ExitStack() as stack:
         cases = {
@@ -145,6 +147,7 @@ def host_store_until_power_loss(pipe: Connection, *_: object) -> None:
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.needs(SOCKET_FILTERS)
 def test_store_request_fails_after_power_loss_of_host_while_upstream_still_waits() -> None:
     timeout = timedelta(seconds=2)
     with ThreadPoolExecutor() as pool, member_processes(1, host_store_until_power_loss) as (pipe,):
