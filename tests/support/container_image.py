@@ -47,7 +47,7 @@ def build_image(root: Path) -> Path:
     )
     (modules / "site-packages").mkdir()
     (modules / "dist-packages").symlink_to("site-packages")  # Debian's Python uses this name.
-    for source in _package_paths("torch", "numpy", "packaging", "pip"):
+    for source in set(_package_paths("torch", "numpy", "packaging", "pip")):  # NVIDIA's packages share a directory.
         _link_or_copy(source, modules / "site-packages" / source.name, "include", "test", "tests", "*.a")
 
     python = Path(sys.base_prefix, "bin", version)
