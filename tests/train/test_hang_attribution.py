@@ -250,9 +250,15 @@ def test_nccl_flight_recorder_query_selects_gpu_of_rank(tmp_path: Path) -> None:
     def answer(request, response):
         response.set_content(f"{chosen} {request.get_param('onlyactive')}", "text/plain")
         response.set_status(200)
-    _distributed_c10d._register_handler("dump_nccl_trace_json", answer)
+    has_handler = torch.distributed.is_nccl_available()
+    if not has_handler:
+        _distributed_c10d._register_handler("dump_nccl_trace_json", answer)
     with serve_debug_requests():
-        assert query_nccl_recorder(Path("0")) == b"[3] false"
+        dump = query_nccl_recorder(Path("0"))
+    if has_handler:
+        assert chosen == [3] and b'"version"' in dump, dump
+    else:
+        assert dump == b"[3] false"
     """
     environment = {**os.environ, "PYTHONPATH": str(REPOSITORY), "TFT_SOCKETS": str(tmp_path)}
     environment |= {"RANK": "0", "LOCAL_RANK": "3"}
