@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 import torchft
 
+from launcher.common.protocol.torchft_adapter import Place
 from launcher.node.hangs.blamed_rank import NCCL_SUFFIX
 from launcher.node.hangs.rank_stacks import RankProcess, fetch_collectives, temporary_socket_dir
 from launcher.train.exchange import nccl
@@ -104,7 +105,8 @@ def test_stalled_connection_times_out_and_next_one_works(group: nccl.SafeNcclGro
 
 def test_connection_timeout_does_not_limit_collectives(group: nccl.SafeNcclGroup) -> None:
     """A transfer may wait much longer for a group with more micro-batches."""
-    connect(group)
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    group.connect(Place(f"127.0.0.1:{store.port}/quorum", 0, 2), [], has_lost_member=lambda: False)
     backend = group.parent._get_backend(torch.device("cuda"))
     assert backend.options._timeout == dist.ProcessGroupNCCL.Options()._timeout
 

@@ -1,10 +1,12 @@
 """Repeat the host tensors of each heal over gloo. They contain the step number, which the stubs turn into 0.
 
 With ``REJOIN_TOGETHER=N``, restarted groups of one rank also wait for each other, so that all N heal in one quorum.
+With ``LEAVE_STEP=N``, group 2 gets SIGTERM within the step that follows N commits.
 """
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Sequence
 from dataclasses import replace
@@ -40,5 +42,7 @@ def start_quorum_together(manager: TrainerManager, *, weights_digest: int) -> No
 GroupNetwork.copy_chunks = copy_chunks
 if "REJOIN_TOGETHER" in os.environ:
     TrainerManager.start_quorum = start_quorum_together
+if "LEAVE_STEP" in os.environ and os.getenv("REPLICA_GROUP_ID") == "2":
+    importlib.import_module("tests.train.leave_in_step")
 if "REPLICA_GROUP_ID" in os.environ:  # NCCL treats each group as a separate node.
     os.environ["NCCL_HOSTID"] = f"group-{os.environ['REPLICA_GROUP_ID']}"

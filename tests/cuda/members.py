@@ -4,6 +4,7 @@ Usage: ``python -m tests.cuda.members POINT [FAULT:PLACE …]``. For each fault,
 ``PLACE`` in the quorum, and fails at ``POINT``. The healthy ones then continue alone, and each prints an `Outcome`.
 
 ``python -m tests.cuda.members waves`` heals three members from a fourth, and prints whether each has the exact bytes.
+``python -m tests.cuda.members gather`` prints how many sockets the all-gather of DiLoCo's 8-bit sums opens.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from unittest import mock
 import psutil
 import torch
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import AllgatherOptions
 from torchft.process_group import reconfigure_with_store
 
 from launcher.common.network import free_port
@@ -254,6 +256,19 @@ def heal_in_waves(index: int, store_port: int) -> None:
     member.join("end", index, 4)
 
 
+def gather_quantized_sums(index: int, store_port: int) -> None:
+    member = Member(store_port)
+    member.join("gather", index, 3)
+    member.network.negotiate()
+    sockets = open_sockets()
+    rows = torch.zeros(3, 1 << 16, dtype=torch.uint8, device=GPU)
+    member.network.nccl.allgather_into_tensor_coalesced([rows], [rows[:1].clone()], AllgatherOptions()).wait()
+    assert member.network.nccl.errored() is None
+    report(len(open_sockets().keys() - sockets.keys()))
+    member.network.barrier()  # The next quorum opens sockets.
+    member.join("end", index, 3)
+
+
 def run_members(healthy: Sequence[Callable[[int], None]], failing: Sequence[Callable[[int], None]] = ()) -> None:
     """Fork the members, and raise as soon as a healthy one fails."""
     port = free_port()
@@ -280,6 +295,9 @@ def main(point: str, *names: str) -> None:
     mock.patch("socket.gethostname", return_value="127.0.0.1").start()
     if point == "waves":
         run_members([partial(heal_in_waves, index) for index in range(4)])
+        return
+    if point == "gather":
+        run_members([partial(gather_quantized_sums, index) for index in range(3)])
         return
     faults = [Fault(point, name, number) for number, name in enumerate(names)]
     run_members([partial(survive, faults, index) for index in range(2)], [fault.suffer for fault in faults])

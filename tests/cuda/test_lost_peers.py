@@ -29,10 +29,10 @@ MAX_HOST_MIB = 32
 UNMAP_ENV = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
 
 
-def run_members(shell: Workspace, *arguments: str) -> list[str]:
+def run_members(shell: Workspace, *arguments: str, module: str = "members") -> list[str]:
     """Return the result of each healthy member and fault, as JSON."""
     rank = shell.with_env(TORCHFT_ENV_DEFAULTS | GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV | ORDERED_LAUNCH_ENV | UNMAP_ENV)
-    output = rank.sh("python", "-m", "tests.cuda.members", *arguments, timeout=400)
+    output = rank.sh("python", "-m", f"tests.cuda.{module}", *arguments, timeout=400)
     results = re.findall(r"(?m)^result: (.*)", output)
     print(*results, sep="\n")
     return results
@@ -70,3 +70,14 @@ def test_broken_nccl_connections_cause_a_fallback(shell: Workspace, point: str, 
 
 def test_heal_in_waves_delivers_exact_bytes_to_three_members(shell: Workspace) -> None:
     assert run_members(shell.with_env({"STUB_KEEPS_DATA": "1"}), "waves") == ["true"] * 4
+
+
+def test_quantized_sums_open_no_connection_during_a_sync(shell: Workspace) -> None:
+    assert run_members(shell, "gather") == ["0"] * 3
+
+
+@pytest.mark.parametrize("point", ["first-allreduce", "late-allreduce"])
+@pytest.mark.needs(SOCKET_FILTERS)
+def test_script_survives_a_lost_member_and_waits_as_long_as_it_has_requested(shell: Workspace, point: str) -> None:
+    (seconds_after_timeout,) = run_members(shell, point, module="script_members")
+    assert float(seconds_after_timeout) < MAX_BLOCKED_SECONDS

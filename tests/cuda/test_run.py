@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -54,26 +55,18 @@ def assert_no_fallback(run: RunDir, groups: int) -> None:
         assert "warm-up failed" not in log.read_text()
 
 
-def kill_heal_and_cancel(
-    shell: Workspace, folder: Path, *options: str, flags: Sequence[str] = (), groups: int = 2
-) -> RunDir:
-    """Kill all groups but the first, let them heal, train and save, and check that nothing else has failed."""
-    shell = shell.with_env({"TFT_MIN_STEP_SECONDS": "0.3"})
+@contextlib.contextmanager
+def train_and_cancel(
+    shell: Workspace, folder: Path, *options: str, flags: Sequence[str], groups: int
+) -> Iterator[RunDir]:
+    """Yield a run in which all groups train, and cancel it afterwards."""
     arguments = "configs/debug-cpu.toml", "--device=cuda", f"--replicas={groups}", *options, "--", *FLAGS, *flags
     terminal = Terminal(shell, folder / "submit", *arguments, python="python")
-    victims = range(1, groups)
     try:
         run = terminal.run()
         eventually(lambda: all(count_commits(run, each) > 2 for each in range(groups)), 240, "all groups train")
         assert_no_fallback(run, groups)
-
-        for victim in victims:
-            os.kill(events(run, victim, "start")[-1].get("pid"), signal.SIGKILL)
-        eventually(lambda: all(late_heals(run, each) for each in victims), 240, "the killed groups heal")
-        healed_at = max(late_heals(run, each)[0].t for each in victims)
-        eventually(lambda: all(count_commits(run, each, healed_at) > 2 for each in victims), 60, "they train again")
-        eventually(lambda: list_checkpoints(run.checkpoints), 120, "a checkpoint is saved")
-
+        yield run
         shell.sh("python", "-m", "launcher", "cancel", run.name, timeout=120)
         terminal.wait_for_exit(120)
     finally:
@@ -81,8 +74,23 @@ def kill_heal_and_cancel(
             os.killpg(terminal.process.pid, signal.SIGINT)
             terminal.wait_for_exit(120)
         print(terminal.text)
-
     assert_no_fallback(run, groups)
+
+
+def kill_heal_and_cancel(
+    shell: Workspace, folder: Path, *options: str, flags: Sequence[str] = (), groups: int = 2
+) -> RunDir:
+    """Kill all groups but the first, let them heal, train and save, and check that nothing else has failed."""
+    shell = shell.with_env({"TFT_MIN_STEP_SECONDS": "0.3"})
+    victims = range(1, groups)
+    with train_and_cancel(shell, folder, *options, flags=flags, groups=groups) as run:
+        for victim in victims:
+            os.kill(events(run, victim, "start")[-1].get("pid"), signal.SIGKILL)
+        eventually(lambda: all(late_heals(run, each) for each in victims), 240, "the killed groups heal")
+        healed_at = max(late_heals(run, each)[0].t for each in victims)
+        eventually(lambda: all(count_commits(run, each, healed_at) > 2 for each in victims), 60, "they train again")
+        eventually(lambda: list_checkpoints(run.checkpoints), 120, "a checkpoint is saved")
+
     exits = [len(events(run, replica, "exit")) for replica in range(groups)]
     assert exits == [1] + [2] * len(victims), "only the killed groups may restart"
     return run
@@ -110,3 +118,13 @@ def test_three_groups_heal_from_the_fourth_in_waves(shell: Workspace, tmp_path: 
     run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=1", groups=4)
     heals = {(event.get("source"), event.get("step")) for replica in (1, 2, 3) for event in late_heals(run, replica)}
     assert len(heals) == 1
+
+
+def test_groups_interrupt_a_long_step_to_let_one_leave_without_failing_a_step(shell: Workspace, tmp_path: Path) -> None:
+    flags = "--training.local_batch_size=1", "--training.global_batch_size=50", "--model.sizes.n_layers=1"
+    shell = shell.with_env({"LEAVE_STEP": "4"})
+    with train_and_cancel(shell, tmp_path, "--ranks-per-node=1", flags=flags, groups=3) as run:
+        eventually(lambda: all(count_commits(run, each) > 5 for each in (0, 1)), 120, "the others repeat the step")
+    assert events(run, 2, "leave")[0].get("step") == 4
+    assert all(event.get("committed") for replica in range(3) for event in events(run, replica, "commit"))
+    assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)

@@ -1,4 +1,4 @@
-"""Sends SIGTERM to a group's second rank once it reads the data of the step ``LEAVE_STEP``.
+"""Sends SIGTERM to a group's last rank once it reads the data of the step ``LEAVE_STEP``.
 
 The trainer loads this module with ``--experimental.custom_import``.
 """
@@ -16,7 +16,8 @@ take = MicroBatchLoader.take
 
 
 def signal_and_take(batches: MicroBatchLoader, step: int, number: int) -> torch.Tensor:
-    if os.environ["RANK"] == "1" and step == int(os.environ["LEAVE_STEP"]):
+    is_last_rank = int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1
+    if is_last_rank and step == int(os.environ["LEAVE_STEP"]):
         signal.raise_signal(signal.SIGTERM)
     return take(batches, step, number)
 

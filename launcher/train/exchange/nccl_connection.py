@@ -36,9 +36,11 @@ DEVICE_POLL_SECONDS = 0.001
 class NcclConnection:
     """Owns one of torch's NCCL groups, which any thread may abort."""
 
-    def __init__(self, backend: ProcessGroup | None = None) -> None:
+    def __init__(self, backend: ProcessGroup | None = None, connect_seconds: float = 0.0) -> None:
+        """``connect_seconds`` is the time for which a launch may open channels, and must not be aborted."""
         self.is_aborted = False
         self._backend = backend
+        self._connect_seconds = connect_seconds
         self._launch_lock = threading.RLock()
         """Keeps the launch of an operation and an abort from running at the same time.
 
@@ -67,8 +69,8 @@ class NcclConnection:
             self._launch_lock.release()
 
     def abort(self) -> None:
-        """Abort the connection once a launch in progress finishes, or regardless after `LAUNCH_TIMEOUT_SECONDS`."""
-        acquired = self._launch_lock.acquire(timeout=LAUNCH_TIMEOUT_SECONDS)
+        """Abort the connection once a launch in progress finishes, or as soon as that launch counts as hung."""
+        acquired = self._launch_lock.acquire(timeout=self._connect_seconds + LAUNCH_TIMEOUT_SECONDS)
         try:
             with self._abort_lock:
                 self.is_aborted = True  # Before the abort ends the kernels, whose results are invalid.
