@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import resource
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pynvml
 import pytest
+from pydantic import TypeAdapter
 
 from launcher.common.errors import UsageError
 from launcher.common.protocol.transport import Transport
@@ -211,6 +213,22 @@ def test_gpu_check_continues_after_one_check_fails_or_hangs(tmp_path: Path, monk
     assert "passes on cpu" in report
     assert "**3 of 4 checks failed**: crashes, hangs, reports_problem" in report
     eventually(lambda: not process_identity(int(child.read_text())), 30, "the exit of the hung check's child")
+
+
+@pytest.mark.torch
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_ranks_of_killed_check_exit(tmp_path: Path) -> None:
+    context = make_context(tmp_path)
+    arguments = scripted("hangs_in_ranks").function, os.devnull, TypeAdapter(CheckContext).dump_json(context)
+    argv = [sys.executable, "-m", "launcher.tools.gpu_check.check_process", *arguments]
+    with subprocess.Popen(argv, cwd=REPOSITORY) as check:
+        try:
+            eventually(lambda: len(list(context.folder.glob("*.rank"))) == 2, 200, "the start of both ranks")
+        finally:
+            check.kill()
+    ranks = [int(path.stem) for path in context.folder.glob("*.rank")]
+    eventually(lambda: not any(map(process_identity, ranks)), 30, "the exit of both ranks")
 
 
 def test_gpu_check_skips_check_that_could_exceed_deadline(tmp_path: Path) -> None:

@@ -32,6 +32,8 @@ PHASE_SECONDS = 20.0
 STRESS_TIMEOUT_SECONDS = 35.0 + 2 * PHASE_SECONDS + EXCHANGE_TIMEOUT_SECONDS
 #: Makes NCCL log which network it uses.
 NETWORK_LOG_ENV = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,NET"}
+#: With torchft's process group, NCCL can repeat one warning for tens of megabytes.
+NO_WARNINGS_ENV = {"NCCL_DEBUG": "VERSION"}
 
 
 def check_exchange(context: CheckContext) -> Iterator[str]:
@@ -83,7 +85,8 @@ def check_averages(context: CheckContext) -> Iterator[str]:
     yield f"- the kit's process group: {_describe(result)}"
     if context.request.device == "cuda":
         try:
-            yield f"- torchft's process group: {_describe(stress(context, 'torchft_allreduce', {}))}"
+            result = stress(context, "torchft_allreduce", NO_WARNINGS_ENV)
+            yield f"- torchft's process group: {_describe(result)}"
         except RankError as error:
             yield f"- torchft's process group, which runs do not use: {error.summary}"
 

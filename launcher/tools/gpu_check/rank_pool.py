@@ -7,6 +7,7 @@ import importlib
 import multiprocessing
 import os
 import tempfile
+import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -136,6 +137,14 @@ def _is_in_bad_fork() -> bool:
     return bool(torch.cuda._is_in_bad_fork())
 
 
+def _exit_with_check() -> None:
+    """Free this rank's GPU if its check is killed. The kernel cannot do that, because the parent is a fork server."""
+    check = multiprocessing.parent_process()
+    assert check is not None
+    check.join()
+    os._exit(1)
+
+
 def _run_rank(
     sender: Connection, env: Mapping[str, str | None], function: Callable[[], object], timeout: float
 ) -> None:
@@ -143,6 +152,7 @@ def _run_rank(
 
     A rank that is about to reach ``timeout`` prints its stacks, which show where it hangs.
     """
+    threading.Thread(target=_exit_with_check, daemon=True).start()
     faulthandler.dump_traceback_later(0.9 * timeout)
     for name, value in env.items():
         if value is None:
