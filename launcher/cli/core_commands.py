@@ -390,7 +390,11 @@ def lighthouse_down(
     If a run still uses the lighthouse, this prints a warning and, in a terminal, prompts for confirmation.
     """
     from launcher.lighthouse.in_use import stop_warning
-    from launcher.lighthouse.lighthouse_commands import choose_lighthouse_to_stop, lighthouse_dir
+    from launcher.lighthouse.lighthouse_commands import (
+        choose_lighthouse_to_stop,
+        hints_for_other_machines,
+        lighthouse_dir,
+    )
     from launcher.lighthouse.process import stop_lighthouse
 
     folder = lighthouse_dir(Outputs(outputs), host, port, name)
@@ -398,7 +402,12 @@ def lighthouse_down(
         folder = choose_lighthouse_to_stop(Outputs(outputs), folder, host)
     if warning := stop_warning(folder, Outputs(outputs), Slurm()):
         _warn_and_confirm(warning, "Stop the lighthouse anyway?")
-    echo("lighthouse down" if stop_lighthouse(folder, echo) else f"no lighthouse is up at {folder.name}")
+    if stop_lighthouse(folder, echo):
+        echo("lighthouse down")
+        return
+    echo(f"no lighthouse is up at {folder.name}")
+    for hint in hints_for_other_machines(Outputs(outputs)):
+        echo(hint)
 
 
 @lighthouse.command("status")

@@ -33,8 +33,8 @@ def already_up_message(folder: LighthouseDir, outputs: Outputs, url: str, option
         stop = f"stop it with `{LAUNCHER} lighthouse down --name {shlex.quote(folder.name)}`"
         advice = f"{use}, so choose another --port" if use else f"to change them, first {stop}"
         raise UsageError(f"the lighthouse {url} is already up with other options ({current}); {advice}")
-    message = f"lighthouse up at {url} (pid {address.pid}); it was already running"
-    return f"{message}, and {use}. For another run, {SECOND_LIGHTHOUSE_HINT}" if use else message
+    message = f"lighthouse up at {url} (pid {address.pid}); it was already running, and keeps its environment"
+    return f"{message}. {use}. For another run, {SECOND_LIGHTHOUSE_HINT}" if use else message
 
 
 def stop_warning(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:

@@ -182,8 +182,8 @@ def _speedup_hints(
         hints.append(f"{step.with_larger_groups(factor).wait_fraction(network):.0%} with `{flags}`")
     over = f" over {network.name}" if network.name else ""
     yield (
-        f"the gradient exchange takes {step.wait_fraction(network):.0%} of each step{over}: {', or '.join(hints)}. "
-        f"{STEPS_REMINDER}"
+        f"the gradient exchange takes an estimated {step.wait_fraction(network):.0%} of each step{over}: "
+        f"{', or '.join(hints)}. {STEPS_REMINDER}"
     )
 
 

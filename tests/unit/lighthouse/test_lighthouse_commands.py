@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.cli.core_commands import lighthouse_down
 from launcher.common.errors import UsageError
 from launcher.common.system import process_identity
 from launcher.lighthouse import Address, LighthouseDir, lighthouse_commands
@@ -66,3 +67,14 @@ def test_lighthouse_down_selects_default_or_only_reusable_lighthouse_and_rejects
         lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "")
     publish(outputs, 1)
     assert lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "").path == first.path
+
+
+def test_lighthouse_down_names_the_login_node_that_has_the_lighthouse(
+    outputs: Outputs, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "gethostname", lambda: "login-7")
+        folder = publish(outputs, 1)
+    lighthouse_down(outputs.root)
+    assert "was started on login-7; to stop it, run this command there" in capsys.readouterr().out
+    assert folder.address() is not None

@@ -58,7 +58,8 @@ def test_duration_estimate_without_earlier_run_gives_times_and_advice_for_infini
     assert "over 100 Gbit/s Ethernet" in advice, "with overlap, InfiniBand needs no advice"
     assert "--nodes-per-replica" not in advice, "a model cannot be sharded over Ethernet"
     assert estimate(tmp_path, overlap="off")[1] == (
-        "the gradient exchange takes 13% of each step over InfiniBand: 4% with `-- --training.global_batch_size=448` "
+        "the gradient exchange takes an estimated 13% of each step over InfiniBand: "
+        "4% with `-- --training.global_batch_size=448` "
         "(needs 160 GiB of host memory per node for gradient sums), or 6% with `--replicas 4 --nodes-per-replica 2`. "
         "With another batch size, adjust training.steps to keep the number of tokens"
     )
@@ -120,10 +121,10 @@ def test_duration_estimate_uses_the_speed_of_an_earlier_run_of_the_same_model(tm
     create_earlier_run(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
     line, advice = estimate(tmp_path, overlap="off")
     assert "take about 15 h 10 min, with 3,000 tokens/s on each of 64 GPUs (measured in tft-5)" in line
-    assert advice.startswith("the gradient exchange takes 26% of each step: ")
+    assert advice.startswith("the gradient exchange takes an estimated 26% of each step: ")
     without_size = estimate(tmp_path, replace(TRAINING, parameters=0), overlap="off")
     assert without_size[0] == line
-    assert without_size[1].startswith("the gradient exchange takes 26% of each step: ")
+    assert without_size[1].startswith("the gradient exchange takes an estimated 26% of each step: ")
 
 
 def test_duration_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: Path) -> None:
@@ -132,7 +133,7 @@ def test_duration_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: P
     line, advice = estimate(tmp_path, overlap="off")
     assert "4,096 tokens/s on each of 64 GPUs (measured in tft-5)" in line
     assert parse_hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.018) / 3600, abs=0.02)]
-    assert advice.startswith("the gradient exchange takes 26% of each step: ")
+    assert advice.startswith("the gradient exchange takes an estimated 26% of each step: ")
 
 
 def test_duration_estimate_ignores_earlier_run_with_another_transport_and_adjusts_for_overlap(tmp_path: Path) -> None:
