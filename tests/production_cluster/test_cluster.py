@@ -103,5 +103,6 @@ def is_alive(process: psutil.Process) -> bool:
 
 def test_pytest_reports_how_many_tests_were_skipped_for_lack_of_root(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1, accounting=False)
-    output = cluster.run("pytest -p no:cacheprovider --numprocesses=1 tests/production_cluster/test_readme_workflow.py")
-    assert "Tests skipped because they need root: 2" in output
+    options = "-p no:cacheprovider --numprocesses=1 --junitxml=$HOME/report.xml"
+    cluster.run(f"pytest {options} tests/production_cluster/test_readme_workflow.py")
+    assert "Skipped tests: 2 (needs root" in cluster.run("python -m tests.skip_summary ~/report.xml")

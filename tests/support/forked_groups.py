@@ -6,6 +6,8 @@ The ranks come from a fork server that lasts as long as its process, so call thi
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -24,6 +26,13 @@ from tests.support.paths import REPOSITORY
 
 RANKS, MICRO_BATCHES = 2, 3
 TIMEOUT_SECONDS = 120.0
+
+
+def run_as_program(module: str, folder: Path) -> None:
+    """Run a module with ``folder`` as its argument, and show the end of its output if it fails."""
+    argv = [sys.executable, "-m", module, str(folder)]
+    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
 
 
 def start_group(

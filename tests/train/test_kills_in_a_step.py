@@ -6,7 +6,6 @@ The test runs this file as a program, because the ranks come from a fork server 
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
@@ -16,8 +15,7 @@ from launcher.common.system import wait_until
 from launcher.node.ranks import Ranks
 from tests.gpu.training import weights
 from tests.support.data_files import write_tokens
-from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, latest_step, start_group, stop
-from tests.support.paths import REPOSITORY
+from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, latest_step, run_as_program, start_group, stop
 from tests.support.quorum import lighthouse
 
 KILL_POINTS = (
@@ -37,9 +35,7 @@ GROUPS, VICTIM = 3, 1
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_kills_at_eight_points_in_step_give_same_weights_as_undisturbed_run(tmp_path: Path) -> None:
-    argv = [sys.executable, "-m", "tests.train.test_kills_in_a_step", str(tmp_path)]
-    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert not result.returncode, result.stdout[-3000:] + result.stderr[-3000:]
+    run_as_program("tests.train.test_kills_in_a_step", tmp_path)
 
     actual, expected = weights(tmp_path / "kills"), weights(tmp_path / "reference")
     assert len(actual) > RANKS * len(KILL_POINTS)

@@ -5,7 +5,6 @@ The test runs this file as a program, because the ranks come from a fork server 
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -16,8 +15,7 @@ from launcher.common.system import wait_until
 from launcher.node.ranks import Ranks
 from tests.gpu.training import weights
 from tests.support.data_files import write_tokens
-from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, latest_step, start_group, stop
-from tests.support.paths import REPOSITORY
+from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, latest_step, run_as_program, start_group, stop
 from tests.support.quorum import lighthouse
 
 GROUPS, SPLIT_STEP = 3, 3
@@ -27,9 +25,7 @@ GROUPS, SPLIT_STEP = 3, 3
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_group_that_disagrees_on_commit_heals_and_replay_of_the_run_gives_same_weights(tmp_path: Path) -> None:
-    argv = [sys.executable, "-m", "tests.train.membership.test_split_commit", str(tmp_path)]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
+    run_as_program("tests.train.membership.test_split_commit", tmp_path)
 
     assert recorded_schedule(tmp_path / "split").startswith(f"1:3,{SPLIT_STEP}:2,")
     found, expected = weights(tmp_path / "split"), weights(tmp_path / "replay")

@@ -5,7 +5,6 @@ The test runs this file as a program, because the ranks come from a fork server 
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -17,8 +16,7 @@ from launcher.common.system import wait_until
 from launcher.node.ranks import Ranks
 from tests.gpu.training import weights
 from tests.support.data_files import write_tokens
-from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, start_group, stop
-from tests.support.paths import REPOSITORY
+from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, run_as_program, start_group, stop
 from tests.support.quorum import lighthouse
 
 #: Three groups cannot share this many evenly, and each share is long enough for a check.
@@ -31,9 +29,7 @@ LEAVE_STEPS = (2, 1, 2)
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_groups_leave_within_a_long_step_without_failing_it_or_changing_the_weights(tmp_path: Path) -> None:
-    argv = [sys.executable, "-m", "tests.train.step.test_long_steps", str(tmp_path)]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
+    run_as_program("tests.train.step.test_long_steps", tmp_path)
 
     for number, step in enumerate(LEAVE_STEPS):
         events = list(read_events((tmp_path / "three" / f"{number}.jsonl").read_bytes()))
