@@ -113,9 +113,10 @@ def describe_duration(
     if speed.compute_tokens_per_second:
         times = [format_duration(steps * training.tokens_per_step / (speed.tokens_per_second * gpus))]
     else:
-        times = [
-            f"{format_duration(steps * step.seconds(net))}{net.name and f' over {net.name}'}" for net in speed.networks
-        ]
+        times = []
+        for network in speed.networks:
+            duration = format_duration(steps * step.seconds(network))
+            times.append(f"{duration} over {network.name}" if network.name else duration)
     unit = "rank" if settings.device == "cpu" else "GPU"
     where = f"on each of {gpus} {unit}s" if gpus > 1 else f"on one {unit}"
     yield (

@@ -51,7 +51,8 @@ def describe_changes(old: Values, new: Values, step: int) -> Iterator[str]:
         consequence = CONSEQUENCES.get(name, CONSEQUENCES.get(f"{name.partition('.')[0]}.", ""))
         if name in CONSEQUENCES_OF_DROPPING and not new[name]:
             consequence = f"{CONSEQUENCES_OF_DROPPING[name]}. Pass {name} to keep it"
-        yield f"{name} changes from {_format(old[name])} to {_format(new[name])}{consequence and ': '}{consequence}"
+        change = f"{name} changes from {_format(old[name])} to {_format(new[name])}"
+        yield f"{change}: {consequence}" if consequence else change
 
     if step and any(name.startswith(LEARNING_RATE_FIELDS) for name in changed):
         yield _describe_learning_rate(old, new, step)
