@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 
-from launcher.common.errors import LAUNCHER
 from launcher.common.events.event_types import EndEvent, LeaveEvent
 from launcher.common.system import background_thread
 from launcher.node.exit_diagnosis import Failure
@@ -15,7 +14,7 @@ from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.leave_requests import CANCEL_TIMEOUT_SECONDS
 from launcher.replica_group.outcomes import Outcome, Recovery
 from launcher.replica_group.recovery import apply_restart_policy
-from launcher.run.directory import RunDir
+from launcher.run.directory import RunDir, format_resume_command
 
 
 class TrainerWorkload:
@@ -25,7 +24,7 @@ class TrainerWorkload:
     confirms_final_save = True
 
     def __init__(self, run: RunDir) -> None:
-        self.resume_advice = f"continue with `{LAUNCHER} submit --resume {run.name}`"
+        self.resume_advice = f"continue with `{format_resume_command(run.name, is_local=run.is_local)}`"
 
     def prepare(self, attempt: Attempt, spec: LaunchSpec, env: Mapping[str, str]) -> LaunchSpec | Failure:
         return attempt.check_node(spec) or spec

@@ -133,7 +133,7 @@ def convert_all(
     raise_file_errors([error for error in map_in_threads(file_error, files) if error], len(files))
 
     processes = min(MAX_WORKERS, len(os.sched_getaffinity(0)), len(inputs))
-    echo(f"{len(inputs)} files to convert, {processes} at a time")
+    echo(f"files or directories to convert: {len(inputs)}, {processes} at a time")
     errors = []
     with worker_pool(processes) as pool:
         running: dict[Future[tuple[int, list[str]] | KitError], str] = {}

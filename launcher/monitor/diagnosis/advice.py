@@ -87,7 +87,7 @@ class TrainerAdvice(Advice):
     def for_resubmission(self) -> str:
         if not rollback.latest_checkpoint_step(self.snapshot):
             return "submit the run again: it has no checkpoint"
-        return f"resume from the latest checkpoint: `{LAUNCHER} submit --resume {self.snapshot.run}`"
+        return f"resume from the latest checkpoint: `{self.snapshot.resume_command()}`"
 
     def for_repeated_failures(self) -> str:
         text = super().for_repeated_failures()

@@ -72,6 +72,7 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         has_guardian=is_guardian_running(run),
         moved_from=run.moved_from if may_run else "",
         run_path=str(run.path.absolute()),
+        is_local=run.is_local,
     )
 
 

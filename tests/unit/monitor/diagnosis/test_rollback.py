@@ -113,3 +113,8 @@ def test_guardian_protects_last_checkpoint_before_loss_spike_from_pruning(run: R
     ):
         guardian.run_once(watcher)
     assert [step for step, _ in on_disk.removable_checkpoints(run.checkpoints, 1, 0)] == [300, 500]
+
+
+def test_rollback_of_local_run_stays_local() -> None:
+    snapshot = Snapshot(state=state_with_loss_spike(), now=112, slurm=ClusterStatus(1.0, is_local=True))
+    assert any("step-400 --cluster local --skip-steps 50`" in finding.message for finding in diagnose(snapshot))

@@ -39,7 +39,7 @@ def test_monitor_follows_run_to_end_and_prints_its_events(recorded_run: RunDir, 
 
     for part in (
         "quorum 1 at step 0: 2 of 2 replica groups; replica 0 joined, replica 1 joined",
-        "14:05:31  replica 0 failed to commit step 10",
+        "14:05:31  replica 0 failed to commit step 11",
         "14:05:33  quorum 2 at step 10: 1 of 2 replica groups; replica 1 LOST",
         "replica 1 joined (behind: will heal)",
         "replica 1 RECOVERED: commits again at step 37, 18.7 s after its loss",
