@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from pathlib import Path
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import KitError, QueryError, UsageError
+from launcher.common.project_paths import default_outputs
 from launcher.common.system import Echo
 from launcher.data.identity import Dataset, inspect_dataset
 from launcher.data.mix import MixEntry, parse_mix, parse_validation_sets
@@ -21,6 +22,15 @@ from launcher.slurm.commands import Slurm
 DEFAULT_DATASET = "c4_test"
 DEFAULT_VALIDATION_SET = "c4_validation"
 NEW_NAME_ADVICE = "import the new data under a new --name, with --first-shard for more C4 shards (docs/guides/data.md)"
+
+
+def protect_all_readers(env: Mapping[str, str], slurm: Slurm, echo: Echo, folder: Path, names: Collection[str]) -> None:
+    """Apply `require_no_reader` to the clone's runs and to those in ``TFT_OUTPUTS``, which read the clone's assets."""
+    roots = {default_outputs().resolve()}
+    if env.get("TFT_OUTPUTS"):
+        roots.add(Path(env["TFT_OUTPUTS"]).expanduser().resolve())
+    for root in sorted(roots):
+        require_no_reader(Outputs(root), slurm, echo, folder, names)
 
 
 def require_no_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, names: Collection[str]) -> None:
