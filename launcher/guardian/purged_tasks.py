@@ -52,7 +52,8 @@ def _has_unrepaired_failure(state: RunState, group: GroupStatus) -> bool:
     if group.state not in (GroupState.LOST, GroupState.STARTING) or not can_requeue_group(state, group):
         return False
     # A task that was back in the queue can only have disappeared because it was cancelled.
-    was_queued_again = "requeue" in attempt.action_times or group.replaced_at > group.since
+    was_requeued = "requeue" in attempt.action_times or attempt.has_requeue_in_log
+    was_queued_again = was_requeued or group.replaced_at > group.since
     if was_queued_again or attempt.was_task_stopped:
         return False
 
