@@ -90,6 +90,11 @@ def test_auto_chooses_the_closest_batch_size_that_uses_all_gpus(options: dict[st
     assert f"which gives {samples} samples per step" in derived.messages[0]
 
 
+@pytest.mark.parametrize(("batch", "ending"), [(64, "reads 88% as many tokens"), (0, "are unchanged")])
+def test_auto_reports_its_effect_on_the_tokens(batch: int, ending: str) -> None:
+    assert derive(replicas=7, batch=batch, micro_batches_per_group="auto").messages[0].endswith(ending)
+
+
 def test_auto_keeps_a_batch_size_that_fits_and_that_of_a_resumed_run() -> None:
     assert derive(replicas=4, micro_batches_per_group="auto") == DerivedBatchSize()
     assert not derive(replicas=7, resumes=True, micro_batches_per_group="auto").flags
