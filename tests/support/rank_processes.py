@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import signal
 import traceback
 from collections.abc import Callable
 from functools import partial
@@ -54,6 +55,8 @@ def run_in_processes(count: int, function: Callable[[int], Any]) -> list[Any]:
 
 
 def _send_result(function: Callable[[int], Any], number: int, connection: Connection) -> None:
+    # All tests of a worker share one fork server, whose signal mask depends on the test that started it.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     prepare_device("cpu")
     try:
         connection.send((function(number), None))
