@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import astuple, replace
 
 import torch
@@ -118,7 +119,7 @@ class SdcCheck:
                 self._history = replace(self._history, moved_replica=NONE)
             return
 
-        # The first group to reach a verdict fails the step, which may interrupt this exchange in the others.
+        # A lost connection can fail this exchange in this group while the others complete it.
         self._may_have_missed_verdict = True
         second = compute()
         self._may_have_missed_verdict = False
@@ -131,6 +132,12 @@ class SdcCheck:
     def _handle_mismatch(self, manager: StepManager, step: int, digests: Sequence[GradientDigests]) -> None:
         """Raise `RankExit` if this group is suspected, `StepFailedError` if another is, or else disable the check."""
         verdict = decide_verdict(digests, self._history, step)
+        if verdict.suspects:
+            # Acting on the verdict closes the connections, so wait until all groups have reached it. The verdict also
+            # holds if a faster group interrupts this wait.
+            with suppress(StepFailedError):
+                gather_over_groups(manager, step)
+
         if self._recorder.replica in verdict.suspects:
             raise RankExit(format_reason(Cause.UNFIT_NODE, f"{verdict.reason} (step {step + 1})"), Cause.UNFIT_NODE)
 

@@ -93,6 +93,21 @@ def test_sdc_mismatch_fails_step_of_majority_and_makes_outvoted_group_exit(sdc_c
         sdc_check.run_if_due(ThreeGroups(), 4, compute_digest)
 
 
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_group_waits_for_the_others_to_reach_the_verdict_and_keeps_it_if_interrupted(
+    sdc_check: Any, is_suspect: bool
+) -> None:
+    from launcher.train.quorum.collectives import StepFailedError
+
+    faster_group = Mock(side_effect=[CORRECT_DIGEST, CORRECT_DIGEST, OSError("connection closed")])
+    manager = ThreeGroups(faster_group, lambda: CORRECT_DIGEST + (not is_suspect))
+    with pytest.raises(SystemExit if is_suspect else StepFailedError) as raised:
+        sdc_check.run_if_due(manager, 0, lambda *_: CORRECT_DIGEST + is_suspect)
+
+    assert faster_group.call_count == 3
+    assert "than most groups (step 1)" in str(raised.value if is_suspect else manager.error)
+
+
 def test_sdc_check_disables_itself_for_nondeterministic_gradients(sdc_check: Any, tmp_path: Path) -> None:
     numbers = count()
     manager = ThreeGroups(lambda: next(numbers), lambda: next(numbers))
