@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 
+from launcher.common.errors import format_resume_command
 from launcher.common.events.event_types import EndEvent, LeaveEvent
 from launcher.common.system import background_thread
 from launcher.node.exit_diagnosis import Failure
@@ -14,7 +15,7 @@ from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.leave_requests import CANCEL_TIMEOUT_SECONDS
 from launcher.replica_group.outcomes import Outcome, Recovery
 from launcher.replica_group.recovery import apply_restart_policy
-from launcher.run.directory import RunDir, format_resume_command
+from launcher.run.directory import RunDir
 
 
 class TrainerWorkload:

@@ -176,7 +176,7 @@ class LatenessWatch:
             self._presence.update(self._quorum_id, self._current_step() if is_late else 0)
 
     def _check_step(self, step: WatchedStep, peers: PeerWatch) -> None:
-        """Send or count pings if the step is overdue, and coordinate with the other ranks if it is long overdue."""
+        """Send or count pings once the step takes longer than usual, and later coordinate with the other ranks."""
         now = self._clock()
         elapsed, deadline = now - step.started_at, self._network.deadline.current
         if elapsed <= deadline.step_seconds:

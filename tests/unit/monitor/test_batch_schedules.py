@@ -73,6 +73,7 @@ def test_throughput_cost_of_fixed_batch_is_reported_after_long_group_absence_unt
     assert "With 7 of 8 groups, the fixed batch size leaves 50% of the throughput" in text
     assert "would keep 88%" in text
     assert "--resume RUN --batch-schedule elastic" in text
+    assert "--resume RUN --cluster local" in describe_fixed_batch_cost(state, later, is_local=True)
 
     add_event(state, later, "resize", replicas=7)
     assert not describe_fixed_batch_cost(state, 3 * later)

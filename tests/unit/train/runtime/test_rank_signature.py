@@ -104,3 +104,8 @@ def test_purged_signature_of_trained_run_is_not_recorded_again(tmp_path: Path) -
     for version in "changed", "original":
         require_run_signature({"torch": version}, resume_advice, settings)
     assert not run.signature.exists()
+
+
+def test_advice_for_local_run_names_its_cluster_before_torchtitan_flags() -> None:
+    advice = resume_advice("tft-5", "--training.allow_changed_data", is_local=True)
+    assert advice.endswith("submit --resume tft-5 --cluster local -- --training.allow_changed_data`")
