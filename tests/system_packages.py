@@ -1,6 +1,7 @@
 """Install the Debian or Ubuntu packages that the Slurm tests need: `python -m tests.system_packages`."""
 
 import fcntl
+from collections.abc import Sequence
 
 from launcher.tools import sandbox
 from tests.support.network import host_network
@@ -16,10 +17,10 @@ PACKAGES = (*sandbox.PACKAGES, "slurmdbd", "mariadb-server-core", "mariadb-clien
 PROGRAMS = (*sandbox.PROGRAMS, "slurmdbd", "mariadbd", "mariadb-install-db", "mariadb", "bindfs")
 
 
-def install_system_packages() -> None:
+def install_system_packages(packages: Sequence[str] = PACKAGES, programs: Sequence[str] = PROGRAMS) -> None:
     with open(__file__) as lock, host_network():
         fcntl.flock(lock, fcntl.LOCK_EX)  # Several pytest-xdist workers can get here at the same time.
-        sandbox.install(PACKAGES, PROGRAMS)
+        sandbox.install(packages, programs)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from launcher.tools import sandbox
 from tests.nfs.cluster import NfsCluster
 from tests.support.privileges import (
     NAMESPACES,
@@ -14,6 +13,7 @@ from tests.support.privileges import (
     SLURM,
     require,
 )
+from tests.system_packages import install_system_packages
 
 PACKAGES = ("user-mode-linux", "nfs-kernel-server", "kmod", "socat", "iproute2")
 PROGRAMS = ("linux.uml", "exportfs", "mount.nfs", "modprobe", "socat")
@@ -23,7 +23,7 @@ PROGRAMS = ("linux.uml", "exportfs", "mount.nfs", "modprobe", "socat")
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[NfsCluster]:
     """Start a cluster with as many workers as the test module's ``WORKERS``."""
     require(OTHER_USERS, SLURM, NAMESPACES)
-    sandbox.install(PACKAGES, PROGRAMS)
+    install_system_packages(PACKAGES, PROGRAMS)
     cluster = NfsCluster(tmp_path_factory.mktemp("nfs") / "cluster")
     try:
         cluster.control("up", str(request.module.WORKERS))
