@@ -399,3 +399,19 @@ def test_wrong_gradient_drill_is_rejected_if_silent_data_corruption_check_is_off
     target = replace(target, sdc_check_off_reason=disabled)
     with pytest.raises(UsageError, match=f"the check for silent data corruption is off in .*: {reason}"):
         FAULTS["wrong-gradient"].inject_commands(target)
+
+
+@pytest.mark.parametrize("named", [1, 2])
+def test_slow_drill_is_not_judged_by_an_earlier_report_about_another_rank(named: int) -> None:
+    state = training_state()
+    add_event(state, 200.0, "held_up", replica=1, text="rank 0 is slow", fault="SLOW", rank=0, line="a.py:1")
+    earlier = state.groups[1].latest_attempt.blocking_rank
+    assert earlier is not None
+    progress = DrillProgress(fault=FAULTS["slow"], replica=1, rank=1, t=210.0, earlier_culprit=earlier)
+    drills.record_stages(progress, state)
+    assert not progress.stage_seconds
+
+    add_event(state, 240.0, "held_up", replica=1, text="it is slow", fault="SLOW", rank=named, line="a.py:1")
+    drills.record_stages(progress, state)
+    assert progress.stage_seconds == {"rank named": 30.0}
+    assert bool(drills.find_problems(progress, state, 240.0)) == (named != progress.rank)
