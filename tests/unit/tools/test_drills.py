@@ -18,6 +18,7 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.common.events import read_events
+from launcher.lighthouse.registry import Address, LighthouseDir, TakeoverTerms
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
@@ -280,6 +281,25 @@ def test_incident_is_marked_as_drill_only_after_successful_injection_of_fault_th
         apply_all(state, read_events(path.read_bytes()))
     add_event(state, time.time(), "exit", 1, attempt=1, code=1, reason="CUDA error")
     assert state.incidents[0].is_drill is is_lost
+
+
+@pytest.mark.parametrize(
+    ("host", "is_hosted", "is_problem"),
+    [("w1", True, False), ("w1.cluster", True, False), ("w0", True, True), ("w1", False, True)],
+)
+def test_drill_expects_to_lose_the_lighthouse_only_with_the_group_that_hosts_it(
+    run, commands, host, is_hosted, is_problem
+) -> None:
+    address = Address(url="http://127.0.0.1:1", host=host, pid=1, identity="", user="me")
+    terms = TakeoverTerms(user="me", heartbeat_ms=1500, is_hosted=is_hosted)
+    LighthouseDir.for_run(run, run.manifest()).publish(address, "name", terms=terms)
+    commands.on("scontrol")
+    watcher = FakeWatcher(training_state())
+    progress = drills.run_drill(FAULTS["node-down"], target_of(run, commands), watcher, Slurm(commands), print, 0.0)
+
+    add_event(watcher.state, 150.0, "listening", last=150.0)
+    problems = drills.find_problems(progress, watcher.state, 160.0)
+    assert ("the lighthouse was also lost: lighthouse lost" in problems) is is_problem
 
 
 def test_node_down_drill_resumes_node_if_taking_it_down_fails(
