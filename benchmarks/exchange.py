@@ -89,7 +89,7 @@ def sum_methods(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str,
             exchange.send(0, part)
         exchange.finish()
 
-    yield "this kit", tree_all_reduce
+    yield "the kit", tree_all_reduce
 
 
 def run_group(pipe: Connection, host: Host, rank: int, groups: int, megabits: int) -> None:
