@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -45,9 +47,18 @@ def is_cleaned_up(demo: subprocess.Popen[str]) -> bool:
     return not Path(folder).exists() and not processes_mentioning(folder)
 
 
+def record_only_bad_node(workspace: Workspace, node: str) -> None:
+    """Replace the node failures of earlier tests with enough failures of one node that `submit` excludes it."""
+    shutil.rmtree(workspace.outputs.nodes, ignore_errors=True)
+    workspace.outputs.nodes.mkdir(parents=True)
+    failure = {"node": node, "t": time.time(), "why": "Xid 79", "replica": 0, "is_certain": True}
+    for run in ("tft-1", "tft-2"):
+        (workspace.outputs.nodes / f"{run}.json").write_text(json.dumps({"failures": [failure]}))
+
+
 @pytest.mark.timeout(600)
 def test_demo_run_with_node_loss_ends_with_same_weights_as_undisturbed_run(workspace: Workspace) -> None:
-    shutil.rmtree(workspace.outputs.nodes, ignore_errors=True)  # Forget the node failures that earlier tests injected.
+    record_only_bad_node(workspace, "worker-0")
     with start_demo(workspace, "--cluster=slurm") as demo:
         output, _ = demo.communicate(timeout=570)
     assert demo.returncode == 0, output
@@ -65,6 +76,7 @@ def test_demo_run_with_node_loss_ends_with_same_weights_as_undisturbed_run(works
     # The requeue did not truncate the log.
     attempts = re.findall(r"^\[[-0-9]+ [:0-9]+\] launching replica 1 \(attempt (\d)\)", lost, re.M)
     assert attempts == ["1", "2"]
+    assert "worker-0" not in survivor + lost, "the demo has a spare node even if one is excluded"
     assert "node down" not in "".join(path.read_text() for path in workspace.outputs.nodes.glob("*.json"))
 
 
