@@ -25,6 +25,8 @@ from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
 #: The mean interval between changes of the load.
 LOAD_CHANGE_SECONDS = 60.0
+#: Also ends if the benchmark is killed.
+BUSY_LOOP = f"import os\nwhile os.getppid() == {os.getpid()}: pass"
 
 
 def train_under_load(training: Training, seconds: float, burners: int, seed: int | None) -> dict[str, float]:
@@ -86,7 +88,8 @@ def set_load(busy: list[subprocess.Popen[bytes]], count: int) -> None:
         process.kill()
         process.wait()
     while len(busy) < count:
-        busy.append(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
+        # Linux may share the CPUs equally between sessions, so the loops of one session would count as one process.
+        busy.append(subprocess.Popen([sys.executable, "-c", BUSY_LOOP], start_new_session=True))
 
 
 def main() -> None:
