@@ -23,12 +23,12 @@ from launcher.run.directory import RunDir
 
 REPOSITORY = Path(__file__).parent.parent
 RESULTS = REPOSITORY / "benchmarks" / "results"
-#: The width and heights in pixels. Each screenshot ends below the charts of the replica groups.
+#: The width and heights in pixels. Each screenshot ends below the loss chart.
 WIDTH = 1100
-REPORT_HEIGHT = 1515
+REPORT_HEIGHT = 1473
 TIMELINE_HEIGHT = 700
 #: The headings of the sections that the README shows.
-TIMELINE_SECTIONS = ("Loss by step", "Replica groups")
+TIMELINE_SECTIONS = ("Replica groups", "Loss by step")
 BROWSER_FLAGS = (
     "--headless",
     "--disable-gpu",
