@@ -107,6 +107,7 @@ def print_break_even(assumed: Assumptions) -> None:
             )
             cells = [f"{GPUS_PER_NODE * nodes:,} GPUs" if nodes else f"Not up to {MAX_GPUS:,} GPUs" for nodes in sizes]
             print(f"| {batch} | {replacement} | {' | '.join(cells)} |")
+    print("\nWhen tuned, both systems have their best number of spare nodes, and HSDP its best checkpoint interval.")
 
 
 def main() -> None:
