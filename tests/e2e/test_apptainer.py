@@ -21,7 +21,7 @@ from tests.support.slurm_training import start_run
 from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
 from tests.support.workspace import Terminal, Workspace
 
-#: The directory in which `make test` installs Apptainer.
+#: The directory in which `make test-all` installs Apptainer.
 APPTAINER = REPOSITORY / ".env" / "apptainer" / "bin"
 
 
