@@ -35,7 +35,7 @@ def nodes_to_readmit(
 ) -> list[str]:
     """Return the bad nodes whose exclusion keeps ``task`` waiting, except those ``avoided`` for faults in this run."""
     lacks_nodes = is_waiting_for_nodes(task.reason) or task.reason == "BadConstraints"
-    if not lacks_nodes:
+    if not lacks_nodes or not exclusions.bad_nodes:
         return []
     nodes = snapshot.slurm.nodes
     candidates = [nodes[name] for name in sorted(exclusions.bad_nodes.difference(avoided)) if name in nodes]
