@@ -82,8 +82,8 @@ class StatusPoller:
         self._executor = ThreadPoolExecutor(1)
         self._pending_query: Future[ClusterStatus] | None = None
         """The query whose result has not been processed yet."""
-        self._task_states: dict[tuple[str, str], float] = {}
-        """The name and state of each listed task, mapped to the time at which it was first seen in that state."""
+        self._tasks: dict[str, Job] = {}
+        """The tasks of the latest successful query, by name."""
         self._queried_at = -math.inf
         self._activity_at = -math.inf
         """Time of the latest of `FAST_POLL_EVENTS`."""
@@ -151,20 +151,24 @@ class StatusPoller:
         return status
 
     def _with_state_times(self, status: ClusterStatus) -> ClusterStatus:
-        """Track when each task entered its state, and add that to ``status``."""
+        """Track when each task entered its state and was last suspended, and add that to ``status``."""
         if status.problem:
             return status
-        previous = self._task_states
-        self._task_states = {}
+        previous = self._tasks
+        self._tasks = {}
 
         def with_time(job: Job) -> Job:
-            """Set and remember ``state_since`` for all tasks of the job's group."""
-            key = job.name, job.state
-            since = previous.get(key, status.queried_at)
-            self._task_states[key] = since
-            duplicates = tuple(map(with_time, job.duplicates))
-            ended = tuple(map(with_time, job.ended))
-            return replace(job, state_since=since, duplicates=duplicates, ended=ended)
+            """Set and remember the times of all tasks of the job's group."""
+            before = previous.get(job.name) or replace(job, state_since=status.queried_at)
+            was_suspended = "SUSPENDED" in (before.state, job.state)
+            self._tasks[job.name] = replace(
+                job,
+                state_since=before.state_since if before.state == job.state else status.queried_at,
+                suspended_until=status.queried_at if was_suspended else before.suspended_until,
+                duplicates=tuple(map(with_time, job.duplicates)),
+                ended=tuple(map(with_time, job.ended)),
+            )
+            return self._tasks[job.name]
 
         return status._replace(jobs=[with_time(job) for job in status.jobs])
 

@@ -58,6 +58,8 @@ class Job:
     """Unix time at which the array was added to its run, or 0 for the run's first array. Set by `Slurm.tasks`."""
     state_since: float = math.inf
     """Unix time at which this process first saw the job in its state. Set by the monitor's `Watcher`."""
+    suspended_until: float = 0.0
+    """Unix time until which the job may have been suspended, or 0 if this process never saw it suspended."""
     uses_reservation: bool = False
     """Whether the job uses a reservation."""
     reservation: str = ""
