@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import getpass
 from collections.abc import Callable
+from dataclasses import dataclass
 
-from launcher.common.errors import LAUNCHER, KitError, UsageError
+from launcher.common.errors import LAUNCHER, KitError, QueryError, UsageError
+from launcher.common.logs import ignore_errors
 from launcher.lighthouse.client import (
     is_same_endpoint,
     query_group_count,
@@ -13,13 +15,54 @@ from launcher.lighthouse.client import (
     status_problem,
     unreachable_message,
 )
-from launcher.lighthouse.registry import LighthouseDir, published_lighthouses, reusable_lighthouses
+from launcher.lighthouse.registry import Address, LighthouseDir
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 
 
 class NoLighthouseError(UsageError):
     """No usable lighthouse exists or is reachable yet, so a later retry may succeed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Candidate:
+    """A lighthouse that a run might use."""
+
+    folder: LighthouseDir
+    address: Address
+    """Where a user started the lighthouse. After a takeover, it responds elsewhere."""
+    problem: str | None
+    """Why the lighthouse does not respond, if it does not."""
+
+    @property
+    def is_own(self) -> bool:
+        return self.address.user == getpass.getuser()
+
+
+def rank_lighthouses(
+    outputs: Outputs, requested_url: str = "", preferred_host: str = "", *, only_own: bool = False
+) -> list[Candidate]:
+    """Probe the reusable lighthouses, or those at ``requested_url``, and return them best first."""
+    candidates = []
+    for folder in map(LighthouseDir, sorted(outputs.lighthouses.glob("*/"))):
+        with ignore_errors(QueryError):  # Another user's directory may be private.
+            current = folder.address()
+            started = folder.address_before_takeovers()
+            if started is None or (only_own and started.user != getpass.getuser()):
+                continue
+            if requested_url:
+                is_wanted = any(is_same_endpoint(each.url, requested_url) for each in (started, current) if each)
+            else:
+                is_wanted = not started.with_run
+            if is_wanted:
+                problem = folder.reachability_problem(current.url) if current else "it has stopped"
+                candidates.append(Candidate(folder=folder, address=started, problem=problem))
+
+    def preference(candidate: Candidate) -> tuple[bool, bool, bool]:
+        is_on_preferred_host = candidate.address.host.partition(".")[0] == preferred_host.partition(".")[0]
+        return not candidate.problem, candidate.is_own, is_on_preferred_host
+
+    return sorted(candidates, key=preference, reverse=True)
 
 
 def discover_lighthouse(
@@ -37,67 +80,29 @@ def discover_lighthouse(
 
     Raises:
         NoLighthouseError: No lighthouse was found, or the selected one is unreachable.
-        UsageError: Several published lighthouses are equally suitable.
     """
-    url, folder = (
-        _find_by_url(outputs, requested_url, echo) if requested_url else _find_default(outputs, echo, default_url)
-    )
-    if problem := folder.reachability_problem(url):
-        raise NoLighthouseError(unreachable_message(url, problem))
-    return url, folder
+    for candidate in rank_lighthouses(outputs, requested_url):
+        address = candidate.folder.address()
+        if address is None:
+            continue
+        if candidate.problem:
+            raise NoLighthouseError(unreachable_message(address.url, candidate.problem))
+        if not candidate.is_own:
+            echo(f"the lighthouse belongs to {address.user}; its guardian cannot restart other users' replica groups")
+        return address.url, candidate.folder
 
-
-def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], None]) -> tuple[str, LighthouseDir]:
-    """Return the URL and directory of the published lighthouse at ``requested_url``, or warn and use the URL as is.
-
-    The lighthouse may be published under another hostname of the same machine. If several match, the first one that
-    responds to a probe is preferred.
-    """
-    matches = [
-        (folder, address.url)
-        for folder, address in published_lighthouses(outputs)
-        if is_same_endpoint(address.url, requested_url)
-    ]
-    if matches:  # Prefer a reachable match, because a killed lighthouse leaves its address published.
-        folder, url = next((match for match in matches if not match[0].reachability_problem(match[1])), matches[0])
-        return url, folder
-    echo(f"the lighthouse {requested_url} is not published here, so the run has no guardian")
-    return requested_url, LighthouseDir.for_url(outputs, requested_url)
-
-
-def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: str) -> tuple[str, LighthouseDir]:
-    """Return the URL and directory of the best published lighthouse, or of an idle one at ``default_url``.
-
-    ``default_url`` is tried only if there is no published candidate. Lighthouses that were started for a single run are
-    ignored. Among several candidates, reachable ones are preferred, then those of the current user. Selecting another
-    user's lighthouse prints a warning. Raises UsageError if a tie remains, and NoLighthouseError if nothing is usable.
-    """
-    matches = [(folder, address) for folder, address in published_lighthouses(outputs) if not address.with_run]
-    if len(matches) > 1:  # A killed lighthouse leaves its address published.
-        matches = [
-            (folder, address) for folder, address in matches if not folder.reachability_problem(address.url)
-        ] or matches
-    if len(matches) > 1:
-        matches = [(folder, address) for folder, address in matches if address.user == getpass.getuser()] or matches
-
-    if len(matches) > 1:
-        raise UsageError(
-            f"several lighthouses are published ({', '.join(address.url for _, address in matches)}): set "
-            "TORCHFT_LIGHTHOUSE to the one to use"
-        )
-    if not matches:
-        reason = _unusable_reason(default_url) if default_url else ""
-        if default_url and not reason:
-            return _find_by_url(outputs, default_url, echo)
+    url = requested_url or default_url
+    reason = _unusable_reason(url) if url and not requested_url else ""
+    if reason or not url:
         raise NoLighthouseError(
             f"no lighthouse is published under {outputs.lighthouses}{reason}: run "
             f"`{LAUNCHER} lighthouse up --detach` on the login node, or set TORCHFT_LIGHTHOUSE"
         )
-
-    folder, address = matches[0]
-    if address.user != getpass.getuser():
-        echo(f"the lighthouse belongs to {address.user}; its guardian cannot restart other users' replica groups")
-    return address.url, folder
+    echo(f"the lighthouse {url} is not published here, so the run has no guardian")
+    folder = LighthouseDir.for_url(outputs, url)
+    if problem := folder.reachability_problem(url):
+        raise NoLighthouseError(unreachable_message(url, problem))
+    return url, folder
 
 
 def _unusable_reason(url: str) -> str:
@@ -114,13 +119,10 @@ def _unusable_reason(url: str) -> str:
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """Return the URL and directory of an idle lighthouse that this user can reuse, or None if there is none.
-
-    Selects this user's first lighthouse that responds, has no active run, and was not started for a single run. The
-    claim of its previous run is released, but no new claim is made.
-    """
-    for folder, address in reusable_lighthouses(outputs):
-        is_up = not (folder.reachability_problem(address.url) or status_problem(address.url))
+    """Return this user's best lighthouse that has no active run, after releasing the claim of its previous run."""
+    for candidate in rank_lighthouses(outputs, only_own=True):
+        url, folder = candidate.address.url, candidate.folder
+        is_up = not (candidate.problem or folder.is_hosted() or status_problem(url))
         if is_up and folder.release_if_ended(slurm):
-            return address.url, folder
+            return url, folder
     return None

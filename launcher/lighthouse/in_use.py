@@ -7,7 +7,7 @@ import shlex
 
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.lighthouse.client import parse_url, status_problem
-from launcher.lighthouse.registry import SECOND_LIGHTHOUSE_HINT, LighthouseDir, is_known_dead
+from launcher.lighthouse.registry import LighthouseDir, is_known_dead
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 
@@ -28,19 +28,23 @@ def already_up_message(folder: LighthouseDir, outputs: Outputs, url: str, option
     if folder.reachability_problem(url) or status_problem(url):
         return ""
 
-    use = _describe_use(folder, outputs, slurm)
+    use = describe_use(folder, outputs, slurm)
     if (current := folder.options()) not in ("", options):
         stop = f"stop it with `{LAUNCHER} lighthouse down --name {shlex.quote(folder.name)}`"
         advice = f"{use}, so choose another --port" if use else f"to change them, first {stop}"
         raise UsageError(f"the lighthouse {url} is already up with other options ({current}); {advice}")
     message = f"lighthouse up at {url} (pid {address.pid}); it was already running, and keeps its environment"
-    return f"{message}. {use}. For another run, {SECOND_LIGHTHOUSE_HINT}" if use else message
+    if not use:
+        return message
+    if folder.takeover_terms() is None:
+        return f"{message}. {use}. For another run, start a second lighthouse with another --port"
+    return f"{message}. {use}, and each further run gets its own lighthouse automatically"
 
 
 def stop_warning(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
     """Return a warning if the lighthouse in ``folder`` is running and a run may still need it, or else ""."""
     address = folder.address()
-    if address is None or is_known_dead(address) or not (use := _describe_use(folder, outputs, slurm)):
+    if address is None or is_known_dead(address) or not (use := describe_use(folder, outputs, slurm)):
         return ""
     host, port = parse_url(address.url)
     endpoint = [] if folder.is_hosted() else ["--host", host, "--port", str(port)]
@@ -51,7 +55,7 @@ def stop_warning(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
     )
 
 
-def _describe_use(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
+def describe_use(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
     """Query Slurm, and return a clause that names the run that uses the lighthouse, or "" if that run is over."""
     number = folder.current_claim().run
     if number is None or (run := outputs.run_for_array(number)).has_ended():

@@ -5,19 +5,20 @@ The array's tasks try the candidates in the same order, and prefer one that anot
 
 from __future__ import annotations
 
-import getpass
+import shlex
 import shutil
 import time
-from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 
-from launcher.common.absorbed_errors import absorb
-from launcher.common.errors import KitError, QueryError
+from launcher.common.errors import LAUNCHER, KitError
 from launcher.common.logs import logger
+from launcher.common.project_paths import default_outputs
 from launcher.config.settings import Settings
-from launcher.lighthouse.client import format_url, is_same_endpoint, unreachable_message
-from launcher.lighthouse.discovery import NoLighthouseError, discover_lighthouse
-from launcher.lighthouse.registry import Address, LighthouseDir
+from launcher.lighthouse.client import format_url, unreachable_message
+from launcher.lighthouse.discovery import Candidate, NoLighthouseError, discover_lighthouse, rank_lighthouses
+from launcher.lighthouse.registry import LighthouseDir
+from launcher.lighthouse.single_run import request_lighthouse
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 
@@ -27,38 +28,33 @@ POLL_INTERVAL_SECONDS = 1.0
 HEARTBEAT_WAIT_SECONDS = 5.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Candidate:
-    """A lighthouse of this user that responds, or that a replica group may take over."""
-
-    folder: LighthouseDir
-    address: Address
-    problem: str | None
-    """Why the lighthouse does not respond, if it does not."""
-
-
 def claim_lighthouse(
-    settings: Settings, array: int, method: str, submit_host: str, slurm: Slurm
+    settings: Settings, array: int, method: str, submit_host: str, slurm: Slurm, shell_outputs: str = ""
 ) -> tuple[str, LighthouseDir]:
     """Claim a lighthouse for ``array``, and return its URL and directory.
 
     A lost lighthouse is claimed too, because the run's takeover then replaces it. If this user has no lighthouse, the
     task waits up to ``start_wait`` seconds for any, including torchft's own on ``submit_host``.
 
+    Args:
+        shell_outputs: The outputs directory of the submitting shell, in which `lighthouse up` may have run.
+
     Raises:
         NoLighthouseError: No lighthouse was usable in time.
-        UsageError: The lighthouses serve other runs.
+        UsageError: The lighthouses serve other runs, and none can start another one.
     """
     outputs = Outputs(settings.outputs)
+    roots = dict.fromkeys([outputs.root, Path(shell_outputs or outputs.root).absolute(), default_outputs().absolute()])
     default_url = format_url(submit_host, settings.lighthouse_port) if submit_host else ""
     deadline = time.monotonic() + settings.start_wait
     log_once = cache(logger.info)
     log_error_once = cache(logger.warning)
     while True:
         try:
-            if candidates := _find_candidates(outputs, settings.lighthouse):
-                candidates.sort(key=lambda candidate: _preference(candidate, array, submit_host), reverse=True)
-                return _claim_first_usable(candidates, array, method, slurm)
+            for root in roots:
+                ranked = rank_lighthouses(Outputs(root), settings.lighthouse, submit_host, only_own=True)
+                if candidates := list(filter(_is_usable, ranked)):
+                    return _claim_or_request(candidates, outputs, array, method, slurm)
             url, folder = discover_lighthouse(outputs, settings.lighthouse, log_once, default_url)
         except NoLighthouseError as error:
             if time.monotonic() >= deadline:
@@ -70,58 +66,50 @@ def claim_lighthouse(
             return url, folder
 
 
-def _find_candidates(outputs: Outputs, requested_url: str) -> list[Candidate]:
-    candidates = []
-    for path in sorted(outputs.lighthouses.glob("*/")):
-        with absorb(f"read the lighthouse {path.name}", QueryError):
-            if candidate := _probe(LighthouseDir(path), requested_url):
-                candidates.append(candidate)
-    return candidates
-
-
-def _probe(folder: LighthouseDir, requested_url: str) -> Candidate | None:
-    """Return the lighthouse in ``folder`` as a candidate, or None if this array may not use it."""
-    started = folder.address_before_takeovers()
-    if started is None or started.user != getpass.getuser() or started.with_run:
-        return None
-    if requested_url and not is_same_endpoint(started.url, requested_url):
-        return None
-
-    _, problem = folder.locate(started.url)
+def _is_usable(candidate: Candidate) -> bool:
+    """Return True if the lighthouse is reusable, and either responds or can be taken over."""
     has_slurm_commands = shutil.which("squeue") is not None  # The guardian needs them, and a container may lack them.
-    can_take_over = has_slurm_commands and folder.takeover_terms() is not None
-    if problem and not can_take_over:
-        return None
-    return Candidate(folder=folder, address=started, problem=problem)
+    can_take_over = has_slurm_commands and candidate.folder.takeover_terms() is not None
+    return not candidate.address.with_run and (can_take_over or not candidate.problem)
 
 
-def _preference(candidate: Candidate, array: int, submit_host: str) -> tuple[bool, bool, bool]:
-    is_claimed = candidate.folder.current_claim().run == array
-    responds = not candidate.problem
-    is_on_submit_host = candidate.address.host.partition(".")[0] == submit_host.partition(".")[0]
-    return is_claimed, responds, is_on_submit_host
-
-
-def _claim_first_usable(
-    candidates: list[Candidate], array: int, method: str, slurm: Slurm
+def _claim_or_request(
+    candidates: list[Candidate], outputs: Outputs, array: int, method: str, slurm: Slurm
 ) -> tuple[str, LighthouseDir]:
-    """Claim the first candidate that serves no other run, or raise the error of the first one."""
+    """Claim the first candidate that is free, or else request a separate lighthouse for the run."""
     errors: list[KitError] = []
-    for candidate in candidates:
-        url = candidate.address.url
+    occupied = []
+    for candidate in sorted(candidates, key=lambda each: each.folder.current_claim().run != array):
+        url, folder = candidate.address.url, candidate.folder
         # A firewall or a wrong address hides this lighthouse. No group would take over while its guardian is alive.
-        if candidate.problem and _wait_for_heartbeat(candidate.folder):
+        if candidate.problem and _wait_for_heartbeat(folder):
             errors.append(NoLighthouseError(unreachable_message(url, candidate.problem)))
             continue
         try:
-            candidate.folder.claim(array, method, slurm)
+            _require_same_outputs(folder, outputs)
+            folder.claim(array, method, slurm)
         except KitError as error:
             errors.append(error)
+            occupied.append(candidate)
             continue
         if candidate.problem:
             logger.info(f"the lighthouse {url} is no longer running, so a replica group will take it over")
-        return url, candidate.folder
+        return url, folder
+
+    for candidate in occupied:
+        if terms := candidate.folder.takeover_terms():  # With --no-act, nothing would stop another lighthouse.
+            folder = LighthouseDir(outputs.lighthouses / outputs.run_for_array(array).name)
+            folder.claim(array, method, slurm)
+            return request_lighthouse(candidate, terms, outputs, folder), folder
     raise errors[0]
+
+
+def _require_same_outputs(folder: LighthouseDir, outputs: Outputs) -> None:
+    if folder.path.parent != outputs.lighthouses:
+        raise NoLighthouseError(
+            f"the lighthouse {folder.name} serves another outputs directory: run "
+            f"`{LAUNCHER} lighthouse up --detach --outputs {shlex.quote(str(outputs.root))}` on the login node"
+        )
 
 
 def _wait_for_heartbeat(folder: LighthouseDir) -> bool:

@@ -76,12 +76,12 @@ def test_single_gpu_groups_on_one_node_keep_same_weights_and_one_continues_when_
                 return watcher.state.groups[replica].step
 
             eventually(lambda: min(steps(0), steps(1)) >= 8, 90, "both groups train")
-            # The lighthouse rejects a second run while the first is active.
+            # A second run does not join the quorum of the first.
             second_job = int(cluster.sh("sbatch", "--parsable", "--array=0-0", SCRIPT))
-            eventually(lambda: final_state(sandbox, second_job), 90, "the second run is rejected")
-            error_log = cluster.outputs.run_for_array(second_job).log(0, "err").read_text()
-            assert final_state(sandbox, second_job) == "FAILED"
-            assert f"already serves run tft-{job}" in error_log
+            second = cluster.outputs.run_for_array(second_job)
+            eventually(second.manifest_path.is_file, 90, "the second run starts")
+            sandbox.slurm().cancel(second_job)
+            assert second.manifest().lighthouse != run.manifest().lighthouse
             rank = rank_of(run, 1)
             rank.kill()
             eventually(lambda: final_state(sandbox, job, task=1), 60, "the killed task ends")

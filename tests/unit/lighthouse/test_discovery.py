@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.errors import UsageError
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import Address, LighthouseDir, discovery
 from launcher.lighthouse.client import parse_url, status_problem
@@ -61,11 +60,8 @@ def test_lighthouse_at_default_url_is_rejected_if_it_belongs_to_another_outputs_
         discover_lighthouse(Outputs(tmp_path), "", print, f"http://127.0.0.1:{relay.port}")
 
 
-def test_discovery_requires_an_explicit_url_if_outputs_directory_lists_several_lighthouses(
-    tmp_path: Path, urls: list[str]
-) -> None:
-    with pytest.raises(UsageError, match="several lighthouses"):
-        discover_lighthouse(Outputs(tmp_path), "")
+def test_discovery_selects_one_of_several_lighthouses_unless_a_url_is_given(tmp_path: Path, urls: list[str]) -> None:
+    assert discover_lighthouse(Outputs(tmp_path), "")[0] == min(urls)
     assert discover_lighthouse(Outputs(tmp_path), urls[1])[0] == urls[1]
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.config.settings import Settings
+from launcher.lighthouse import single_run
 from launcher.lighthouse.discovery import NoLighthouseError
 from launcher.lighthouse.registry import Address, LighthouseDir, TakeoverTerms
 from launcher.lighthouse.relay import Relay
@@ -36,6 +37,8 @@ def claim(tmp_path, fake_run, monkeypatch):
     """Claim a lighthouse and return its name. Every array stays in the queue."""
     monkeypatch.setattr("shutil.which", lambda name: name)
     monkeypatch.setattr(LighthouseDir, "_wait_for_run_end", lambda *_: False)
+    monkeypatch.setattr(single_run, "REQUEST_TIMEOUT_SECONDS", 0)
+    monkeypatch.chdir(tmp_path)
     replace_sleep(monkeypatch, lambda seconds: None)
 
     def claim(array=50, url=""):
@@ -52,8 +55,32 @@ def test_arrays_prefer_the_submitting_host_and_then_any_idle_lighthouse(publish,
     publish("another")
     publish("localhost")
     assert [claim(array) for array in (50, 51, 52, 51)] == ["localhost", "another", "a-lost", "another"]
-    with pytest.raises(UsageError, match="already serves run tft-50"):
-        claim(53)
+    assert claim(53) == "tft-53"
+
+
+@pytest.mark.parametrize("problem", ["no response", "lost login node", "firewall"])
+def test_replica_group_hosts_the_second_lighthouse_if_no_other_can_be_reached(publish, claim, problem):
+    busy = publish("login", is_up=problem != "lost login node")
+    if problem == "firewall":
+        publish("tft-51", is_up=False, with_run=True)
+
+    assert [claim(array) for array in (50, 51, 51)] == ["login", "tft-51", "tft-51"]
+
+    second = LighthouseDir(busy.path.with_name("tft-51"))
+    assert (second.address(), second.takeover_terms().user) == (None, getpass.getuser())
+    assert second.connect(busy.address().url) is None, "the two runs must never share a quorum"
+    assert (busy.current_claim().run, list(busy.pop_requests())) == (50, [])
+
+
+def test_busy_lighthouse_of_a_single_run_does_not_suggest_cancelling_that_run(publish, claim):
+    url = publish("submitted", with_run=True).address().url
+    claim(50, url)
+    with pytest.raises(UsageError, match="already serves run tft-50") as error:
+        claim(51, url)
+    assert "cancel" not in str(error.value)
+
+    publish("login")
+    assert claim(51) == "login", "the advice works"
 
 
 def test_task_follows_the_choice_of_an_earlier_task(publish, claim):
