@@ -127,7 +127,12 @@ def unknown_field_message(name: str, known: Collection[str]) -> str:
 
     It includes the field's new name or a close match, if there is one.
     """
-    if new_name := RENAMED.get(name) or _find_in_other_section(name, known):
+    section, _, key = name.partition(".")
+    sections = {each.partition(".")[0] for each in known}
+    similar_sections = difflib.get_close_matches(section, sections, cutoff=TYPO_SIMILARITY_CUTOFF)
+    is_section_misspelled = any(f"{similar}.{key}" in known for similar in similar_sections)
+    new_name = RENAMED.get(name) or _find_in_other_section(name, known)
+    if new_name and not is_section_misspelled:
         return f"{name} is now {new_name}"
     matches = difflib.get_close_matches(name, known, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
     return f"{name} is not a setting of torchtitan 0.2.2" + (f": did you mean {matches[0]}?" if matches else "")

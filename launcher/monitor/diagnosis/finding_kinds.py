@@ -122,7 +122,10 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         Response.USER,
     ),
     "nccl_given_up": FindingKind(
-        "The replica groups fell back from NCCL to TCP", "Yes, possibly more slowly", "Run `launcher doctor --deep`"
+        "The replica groups fell back from NCCL to TCP",
+        "Yes, more slowly",
+        "Run `launcher doctor --deep --replicas 2`",
+        Response.USER_IF_CRITICAL,
     ),
     "never_met": FindingKind(
         "The replica groups of a script trained separate models", "It has finished", "Use torchft's `Manager`"
