@@ -49,15 +49,23 @@ def check_schedule(text: str, full: int, initial_step: int) -> None:
         )
 
 
-def describe_schedule(text: str, batch: Batch, groups: int) -> str:
+def describe_schedule(text: str, batch: Batch, groups: int, chosen_for: int) -> str:
     """Describe the steps of a run whose schedule ``text`` is not fixed."""
     if text != ELASTIC:
         smallest = min(size for _, size in BatchSchedule.parse(text, batch.micro_batches).entries)
         return f"the steps follow a recorded batch schedule, whose smallest step has {smallest} micro-batches"
     if groups == 1:
-        return "the elastic batch schedule has no effect, because the run starts with one replica group"
+        return "the elastic batch schedule has no effect while the run has one replica group"
+    usual = batch.elastic(groups, chosen_for)
+    reduced = batch.elastic(groups - 1, chosen_for)
+    after_loss = (
+        f"if a replica group is lost, a step has {reduced.micro_batches} of {batch.micro_batches} micro-batches, and "
+        f"{reduced.speed(groups - 1) / usual.speed(groups):.0%} of the throughput remains (calculated). The number of "
+        "steps does not change"
+    )
+    if usual == batch:
+        return after_loss
     return (
-        f"if a replica group is lost, a step has {batch.elastic(groups - 1, groups).micro_batches} of "
-        f"{batch.micro_batches} micro-batches, and {batch.elastic_throughput(groups - 1, groups):.0%} of the "
-        "throughput remains (calculated). The number of steps does not change"
+        f"{groups} replica groups share {usual.micro_batches} micro-batches evenly, so the run reads "
+        f"{usual.micro_batches / batch.micro_batches:.0%} of the tokens in this plan; {after_loss}"
     )

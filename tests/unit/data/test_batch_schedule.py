@@ -99,6 +99,13 @@ def test_elastic_batch_is_the_largest_that_leaves_no_remaining_group_idle(initia
         assert elastic_size(full, groups, initial) == max(even)
 
 
+@pytest.mark.parametrize(("initial", "full"), [(1, 8), (2, 4), (2, 8), (4, 64)])
+def test_grown_run_leaves_no_group_idle_with_any_number_of_groups(initial: int, full: int) -> None:
+    batch = Batch(micro_batches=full, micro_batch_samples=8)
+    for groups in range(1, full + 1):
+        assert batch.elastic(groups, initial).speed(groups) == groups
+
+
 def test_batch_schedule_at_max_entries_returns_to_full_batch() -> None:
     schedule = BatchSchedule(8, tuple((step, 8 - step % 2) for step in range(MAX_ENTRIES - 3)))
     for step in range(MAX_ENTRIES, MAX_ENTRIES + 10):

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from launcher.data.batch_advice import BATCH_GROUPS_KEY
 from launcher.monitor.diagnosis.batch_cost import (
     LONG_ABSENCE_SECONDS,
     describe_batch_problem,
     describe_fixed_batch_cost,
 )
+from launcher.monitor.diagnosis.rules.model_quality import check_token_shortfall
 from launcher.monitor.display.run_metrics import exported_metrics, failure_metrics, training_metrics
 from launcher.monitor.display.screen import describe_speed
 from launcher.monitor.state.run_state import RunState
@@ -91,3 +93,19 @@ def test_scaling_from_eight_groups_to_seven_idles_gpus_only_with_fixed_batch(
     state = with_manifest(state_with_missing_group(schedule), group_size=8)
     add_event(state, 200.0, "resize", replicas=7)
     assert bool(describe_batch_problem(state)) == has_idle_gpus
+
+
+def test_advised_steps_make_up_the_tokens_of_a_scaled_run_and_are_not_advised_again() -> None:
+    state = with_manifest(state_with_missing_group("elastic"), group_size=8, steps=160)
+    add_event(state, 110.0, "resize", replicas=7)
+    train_smaller_steps(state, 100)
+    (finding,) = check_token_shortfall(Snapshot(state=state, now=160.0))
+    assert "--training.steps=180`" in finding.message, "20 * 8 + 160 * 7 micro-batches are the planned 160 * 8"
+
+    fields = {"group_size": 7, "initial_step": 20, "steps": 180, "recorded": {BATCH_GROUPS_KEY: 0}}
+    resumed = with_manifest(state_with_missing_group("elastic"), **fields)
+    add_event(resumed, 110.0, "resize", replicas=7)
+    train_smaller_steps(resumed, 160)
+    assert resumed.tokens == resumed.planned_tokens == state.planned_tokens
+    assert not list(check_token_shortfall(Snapshot(state=resumed, now=190.0)))
+    assert not describe_batch_problem(resumed)
