@@ -70,3 +70,15 @@ def test_spike_on_a_plateau_above_the_best_level_names_a_recent_step() -> None:
         trend.add(step, loss)
     assert trend.spike is not None
     assert trend.spike.last_normal_step == 399
+
+
+@pytest.mark.parametrize("steps", [1600, 5000, 20_000])
+@pytest.mark.parametrize("resumed_after", [0.0, 0.7])
+def test_slow_rise_is_dated_to_its_first_half(steps: int, resumed_after: float) -> None:
+    for seed in range(5):
+        curve = rising_curve(seed, 3.6, 2 * steps)  # It rises by 10% in ``steps``.
+        resumed_at = ONSET + int(resumed_after * steps)
+        earlier = LossTrend()
+        assert not list(spikes(earlier, curve, 0, resumed_at))
+        _, spike = next(spikes(LossTrend.from_reference(earlier.to_reference()), curve, resumed_at, 10 * steps))
+        assert ONSET <= spike.last_normal_step < ONSET + steps / 2
