@@ -37,5 +37,5 @@ def check_bad_nodes(snapshot: Snapshot) -> Iterator[Finding]:
         is_in_service = host in snapshot.slurm.nodes and not snapshot.slurm.nodes[host].is_drained
         if count >= BAD_NODE_LOSS_THRESHOLD and is_in_service:
             drain = f"`scontrol update NodeName={host} State=DRAIN Reason=repeated-failures`"
-            text = f"replica groups were lost {count} times on {host}: drain it with {drain}"
+            text = f"replica groups were lost {count} times on {host}: as an administrator, drain it with {drain}"
             yield warning(kind="bad_node", what=host, message=text)
