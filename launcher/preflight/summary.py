@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import enum
+import shutil
+from collections.abc import Iterator
 from typing import NamedTuple
 
+from launcher.checkpoints.on_disk import STATE_BYTES_PER_PARAMETER
+from launcher.common.logs import ignore_errors
 from launcher.config.config_type import JobConfig
 from launcher.config.settings import Settings
-
-#: A checkpoint contains the weights and Adam's two moments in float32.
-CHECKPOINT_BYTES_PER_PARAMETER = 12
+from launcher.run.directory import Outputs
 
 
 class Topic(enum.Enum):
@@ -63,10 +65,38 @@ def describe_checkpoints(config: JobConfig, settings: Settings, parameters: int)
     if not parameters:
         return text
 
-    size = parameters * CHECKPOINT_BYTES_PER_PARAMETER
+    size = parameters * STATE_BYTES_PER_PARAMETER
     # The oldest checkpoint is deleted only after the next one is complete.
     total = f", up to {_format_bytes((kept + 1) * size)} on disk" if kept and not settings.keep_every else ""
     return f"{text}; {_format_bytes(size)} each{total} (calculated)"
+
+
+def disk_space_warnings(config: JobConfig, settings: Settings, parameters: int, initial_step: int) -> Iterator[str]:
+    """Warn if the run's checkpoints need more than the free space, which may not reflect a quota."""
+    if not config.checkpoint.enable:
+        return
+    count = _peak_checkpoint_count(config, settings.keep_every, initial_step)
+    needed = count * parameters * STATE_BYTES_PER_PARAMETER
+    runs = Outputs(settings.outputs).torchft.absolute()
+    with ignore_errors(OSError):
+        free = shutil.disk_usage(next(folder for folder in (runs, *runs.parents) if folder.exists())).free
+        if free < needed:
+            yield (
+                f"warning: the checkpoints will not fit: they need up to {_format_bytes(needed)} (calculated), but "
+                f"{settings.outputs} has {_format_bytes(free)} free. Free some space, keep fewer checkpoints, or "
+                "export TFT_OUTPUTS to use another disk"
+            )
+
+
+def _peak_checkpoint_count(config: JobConfig, keep_every: int, initial_step: int) -> int:
+    """Return the largest number of checkpoints on disk, which is reached during the final save."""
+    interval = max(1, config.checkpoint.interval)
+    earlier = range((initial_step // interval + 1) * interval, config.training.steps, interval)
+    kept = config.checkpoint.keep_latest_k
+    if kept <= 0 or len(earlier) <= kept:
+        return len(earlier) + 1
+    permanent: int = earlier[-kept - 1] // keep_every - initial_step // keep_every if keep_every else 0
+    return permanent + int(kept) + 1
 
 
 def _format_bytes(size: int) -> str:

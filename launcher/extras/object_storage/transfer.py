@@ -14,7 +14,7 @@ import re
 import shutil
 from pathlib import Path
 
-from launcher.checkpoints.on_disk import METADATA_FILE, checkpoint_problem
+from launcher.checkpoints.on_disk import METADATA_FILE, checkpoint_problem, save_id
 from launcher.checkpoints.run_files import without_commands
 from launcher.common.errors import UsageError
 from launcher.extras.object_storage import OnProgress
@@ -24,11 +24,6 @@ from launcher.extras.object_storage.remote_folder import RemoteFolder
 SAVE_MARKER_PREFIX = ".save-"
 #: Suffix of a file that is still being written to a file system. It is left behind if the host restarts.
 PARTIAL_SUFFIX = ".part"
-
-
-def save_id(checkpoint: Path) -> str:
-    """Return a hash of ``.metadata`` that distinguishes different saves of the same step."""
-    return _digest((checkpoint / METADATA_FILE).read_bytes())
 
 
 def checkpoint_bytes(checkpoint: Path) -> int:
