@@ -116,6 +116,7 @@ def test_group_whose_second_rank_waits_for_a_token_file_is_not_restarted(start: 
     run = terminal.run()
     eventually(lambda: trained_steps(run, 1) > 5, 120, "both groups train")
     outage.touch()
+    step_at_outage = trained_steps(run, 0)
     time.sleep(35)  # This outlasts the all-reduce timeout and the guardian's wait after it.
     step = trained_steps(run, 0)
     outage.unlink()
@@ -123,8 +124,9 @@ def test_group_whose_second_rank_waits_for_a_token_file_is_not_restarted(start: 
     eventually(lambda: trained_steps(run, 1) > step + 2, 120, "both groups train again")
     events = read_recent_events(run.events(1))
     assert {event.rank for event in events if event.get("what") == "data"} == {1}
-    assert not [event for event in events if event.kind in ("exit", "dropped_out")]
+    assert step > step_at_outage + 5, "the other group must train during the outage"
+    assert [event.kind for event in events if event.kind in ("exit", "dropped_out")] == ["dropped_out"]
     first_log, second_log = ((run.rank_log_dir(1, 1) / f"{rank}.log").read_text() for rank in (0, 1))
-    assert first_log.count("should_commit=True") >= step
+    assert first_log.count("should_commit=True") >= step_at_outage
     assert "should_commit=True" not in second_log
     assert "should_commit=False" in second_log

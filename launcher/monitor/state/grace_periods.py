@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from launcher.common.protocol.hang_timeouts import DATA_RETRY
 from launcher.monitor.state.group_state import AttemptState
 
-#: The operation of a rank that retries a token file. The rank reads ahead, so its group may still make progress.
-DATA_RETRY = "data"
+#: Grace period after a local step. Local steps are reported only periodically, and the node's clock may be half a
+#: minute behind.
+LOCAL_STEP_GRACE_SECONDS = 60.0
+
+
+def is_retrying_data(attempt: AttemptState) -> bool:
+    return any(operation == DATA_RETRY for operation, _ in attempt.busy_ranks.values())
 
 
 def set_rank_grace(attempt: AttemptState, rank: int, operation: str, until: float) -> None:
@@ -16,6 +22,7 @@ def set_rank_grace(attempt: AttemptState, rank: int, operation: str, until: floa
 
 def set_group_grace(attempt: AttemptState, until: float) -> None:
     """Replace the ranks' grace periods after the group's progress, because some operations report no end."""
+    # A rank may start to retry before rank 0 has reported the previous step.
     retries = {
         rank: (operation, end) for rank, (operation, end) in attempt.busy_ranks.items() if operation == DATA_RETRY
     }

@@ -9,6 +9,7 @@ from functools import cache
 
 from launcher.common.events import as_line
 from launcher.common.events.event_types import BusyEvent, Event
+from launcher.common.protocol.hang_timeouts import DATA_RETRY
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.train.runtime import torchft_records
 from launcher.train.runtime.async_writer import FLUSH_TIMEOUT_SECONDS, AsyncAppender
@@ -19,13 +20,14 @@ class Recorder:
 
     def __init__(self, path: str | None, *, replica: int, rank: int, attempt: int) -> None:
         """Start a background writer for ``path``, if there is a path."""
+        self.path = path
         self.replica = replica
         self.rank = rank
         self.attempt = attempt
         self.host = os.environ.get("SLURMD_NODENAME") or os.uname().nodename
         self._file = AsyncAppender(path) if path else None
         self.busy_changes = 0
-        """How often a `busy` block has been entered or left."""
+        """How often a `busy` block has been entered or left, except for data retries."""
         self._activity = ""
         """The name of the innermost `busy` block."""
 
@@ -47,11 +49,12 @@ class Recorder:
         outer_activity = self._activity
         self._activity = what
         self.record(BusyEvent(what=what))
-        self.busy_changes += 1
+        is_work = what != DATA_RETRY
+        self.busy_changes += is_work
         try:
             yield
         finally:
-            self.busy_changes += 1
+            self.busy_changes += is_work
             self._activity = outer_activity
             self.record(BusyEvent(what=outer_activity))
 

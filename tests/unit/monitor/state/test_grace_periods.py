@@ -3,7 +3,8 @@
 import pytest
 
 from launcher.monitor.state.late_groups import hung_members
-from tests.support.events import add_commits, add_event, add_quorum_wait, training_state
+from tests.support.events import add_commits, add_event, add_quorum, add_quorum_wait, array_task, training_state
+from tests.support.guardian_decisions import guardian_actions
 
 
 @pytest.mark.parametrize("rank", [0, 5])
@@ -29,3 +30,29 @@ def test_commit_ends_a_heal_whose_end_no_rank_reports() -> None:
     add_event(state, 110.6, "busy", 1, rank=0, what="")
     add_quorum_wait(state, 111.0, 0)
     assert list(hung_members(state, 350.0)) == [1]
+
+
+@pytest.mark.parametrize(
+    ("reasons", "is_restarted"),
+    [(["validation"], True), (["validation", "data"], False), (["data"], False), (["checkpoint"], False)],
+)
+def test_group_that_drops_out_keeps_its_grace_unless_it_hangs_in_validation(
+    reasons: list[str], is_restarted: bool
+) -> None:
+    state = training_state()
+    for rank, reason in enumerate(reasons):
+        add_event(state, 110.1, "busy", 1, rank=rank, what=reason)
+    add_event(state, 150.0, "dropped_out", 1, rank=0, seconds=40.0)
+    add_quorum(state, 151.0, 0, step=20)
+    add_commits(state, 152.0, 20, 0)
+    assert (("restart", 1) in guardian_actions(state, 300.0, array_task(1, "RUNNING"))) == is_restarted
+
+
+def test_data_retries_between_syncs_count_as_a_hang_only_while_another_group_waits() -> None:
+    state = training_state()
+    add_event(state, 111.0, "progress", 1, rank=0, titan_step=21)
+    add_event(state, 112.0, "busy", 1, rank=0, what="data")
+    assert not hung_members(state, 350.0)
+    add_quorum_wait(state, 113.0, 0)
+    assert not hung_members(state, 170.0)
+    assert list(hung_members(state, 200.0)) == [1]
