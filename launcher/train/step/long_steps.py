@@ -5,7 +5,8 @@ kill it before it could save. If a group must leave, all groups therefore interr
 decide as after a commit who leaves and who saves. The groups that stay repeat the step.
 
 They also interrupt it if more groups wait to join than are training. After a minute, the lighthouse would give that
-majority a quorum of its own, which would start from the latest checkpoint.
+majority a quorum of its own, which would start from the latest checkpoint. Such a majority in turn interrupts its step
+once a later checkpoint appears.
 
 These invariants hold, and ``test_long_steps.py`` and `tests/simulation/protocol/` check them:
 
