@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import bisect
 import datetime
 import itertools
 import re
+import statistics
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -15,7 +17,7 @@ from markupsafe import Markup, escape
 
 from launcher.extras.report import plots
 from launcher.extras.report.run_history import RunHistory
-from launcher.monitor.diagnosis.verdict import judge
+from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.display import run_metrics
 from launcher.monitor.display.screen import describe_speed, service_phrases
 from launcher.monitor.formatting import (
@@ -51,8 +53,10 @@ def render_html(history: RunHistory) -> str:
         for incident in group_incidents
     ]
     incidents = _incidents_to_show(state)
+    verdict = judge(history.snapshot, history.findings)
+    was_stopped = state.finished or state.cancelled or verdict.health is Health.CANCELLED
     open_incidents = []
-    if not state.finished:
+    if not was_stopped:
         open_incidents = [each for each in incidents if each.recovered_at is None]
     activities = {span.activity for lane in history.lanes.values() for span in lane}
     now = datetime.datetime.fromtimestamp(history.end).astimezone()
@@ -61,7 +65,8 @@ def render_html(history: RunHistory) -> str:
         history=history,
         state=state,
         manifest=state.manifest,
-        verdict=judge(history.snapshot, history.findings),
+        verdict=verdict,
+        was_stopped=was_stopped,
         services=service_phrases(history.snapshot),
         speed=describe_speed(history.snapshot),
         time_split=state.time_split(history.end),
@@ -73,7 +78,7 @@ def render_html(history: RunHistory) -> str:
         surplus=sum(state.is_surplus(group) for group in state.groups.values()),
         outages=outage_times,
         incidents=incidents,
-        has_restarts=bool(_restart_phases(state)),
+        restarts=_timed_restarts(state),
         startup_phases=median_startup_phases(state),
         loss=_plot_each_width(partial(plots.plot_by_step, history.losses, outage_steps, history.validation)),
         gradient_norm=history.gradient_norms
@@ -144,8 +149,8 @@ def _incidents_to_show(state: RunState) -> Sequence[Incident]:
 def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float]]]:
     """Return the unit (tokens or steps per second) and up to about 100 points of (time, mean throughput).
 
-    Each mean covers the time since the previous point. The unit is tokens only if the tokens per step are known and the
-    groups synchronize at every step.
+    Each mean covers the time since the previous point, and each halt adds a point with the value 0. The unit is tokens
+    only if the tokens per step are known and the groups synchronize at every step.
     """
     manifest = history.state.manifest
     if manifest.tokens_per_step and manifest.sync_every == 1:
@@ -155,19 +160,43 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
         unit = "steps per second"
         size = manifest.sync_every
 
-    points = list(history.steps[:1])
-    for t, step in history.steps[1:]:
-        if t - points[-1][0] > (history.steps[-1][0] - history.steps[0][0]) / MAX_THROUGHPUT_POINTS:
-            points.append((t, step))
-    if points and history.snapshot.is_halted and history.end > points[-1][0]:
-        points.append((history.end, points[-1][1]))
+    if not history.steps:
+        return unit, []
 
     fraction = history.state.batch_schedule.mean_fraction
-    measured = [
-        (t, size * fraction(step_before, step) * (step - step_before) / (t - t_before))
-        for (t_before, step_before), (t, step) in itertools.pairwise(points)
-    ]
-    return unit, measured
+    interval = (history.steps[-1][0] - history.steps[0][0]) / MAX_THROUGHPUT_POINTS
+    halts = _halt_times(history)
+    series = []
+    for _, commits in itertools.groupby(history.steps, lambda commit: bisect.bisect_left(halts, commit[0])):
+        points = _thin_out(list(commits), interval)
+        series.append((points[0][0], 0.0))
+        series += [
+            (t, size * fraction(step_before, step) * (step - step_before) / (t - t_before))
+            for (t_before, step_before), (t, step) in itertools.pairwise(points)
+        ]
+    if history.snapshot.is_halted and history.end > series[-1][0]:
+        series.append((history.end, 0.0))
+    return unit, series[1:]
+
+
+def _halt_times(history: RunHistory) -> list[float]:
+    """Return the middle of each period in which no group trained, between two periods in which one did."""
+    spans = (span for lane in history.lanes.values() for span in lane)
+    active = sorted((span.start, span.end) for span in spans if span.activity in ("training", "validating"))
+    ends = itertools.accumulate((end for _, end in active), max)
+    return [(end + start) / 2 for end, (start, _) in zip(ends, active[1:], strict=False) if start > end]
+
+
+def _thin_out(commits: Sequence[tuple[float, int]], interval: float) -> list[tuple[float, int]]:
+    """Return the first and the last commit, and those between them that are more than ``interval`` seconds apart."""
+    points = [commits[0]]
+    last_time, _ = commits[-1]
+    for t, step in commits:
+        if points[-1][0] + interval < t < last_time - interval:
+            points.append((t, step))
+    if last_time > points[-1][0]:
+        points.append(commits[-1])
+    return points
 
 
 def _restart_began_at(incident: Incident) -> float:
@@ -176,15 +205,19 @@ def _restart_began_at(incident: Incident) -> float:
     return detected_at if incident.cause in SILENT_CAUSES else incident.first_symptom_at
 
 
-def _restart_phases(state: RunState) -> list[dict[str, float]]:
-    """Return the seconds spent in each startup phase, for each recovery that was timed."""
-    restarts = []
-    for incident in state.incidents:
-        if incident.started_at is None or incident.recovered_at is None or not incident.startup_phases:
-            continue
-        waited = max(0.0, incident.started_at - _restart_began_at(incident))
-        restarts.append({"waiting for the restart": waited, **incident.startup_phases})
-    return restarts
+def _timed_restarts(state: RunState) -> list[Incident]:
+    """Return the restarts after failures, which the time to recover also covers, or else the planned ones."""
+    timed = [
+        incident
+        for incident in state.incidents
+        if incident.started_at and incident.recovered_at and incident.startup_phases and not incident.is_removed
+    ]
+    return [incident for incident in timed if not incident.is_planned] or timed
+
+
+def _restart_phases(incident: Incident) -> dict[str, float]:
+    waited = max(0.0, (incident.started_at or 0.0) - _restart_began_at(incident))
+    return {"waiting for the restart": waited, **incident.startup_phases}
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
@@ -196,5 +229,8 @@ def median_startup_phases(state: RunState) -> dict[str, float]:
     first_starts = [
         group.latest_attempt.startup_phases for group in state.groups.values() if group.latest_attempt.startup_phases
     ]
-    starts = sorted(_restart_phases(state) or first_starts, key=lambda start: sum(start.values()))
-    return starts[len(starts) // 2] if starts else {}
+    restarts = [_restart_phases(incident) for incident in _timed_restarts(state)]
+    starts = sorted(restarts or first_starts, key=lambda start: sum(start.values()))
+    middle = starts[(len(starts) - 1) // 2 : len(starts) // 2 + 1]  # An even number of starts has two.
+    phases = dict.fromkeys(itertools.chain(*middle))
+    return {phase: statistics.mean(start.get(phase, 0.0) for start in middle) for phase in phases}
