@@ -7,19 +7,25 @@ import os
 import re
 from array import array
 from collections.abc import Iterable, Iterator
-from itertools import accumulate
 from pathlib import Path
+from typing import BinaryIO
+
+import numpy as np
 
 from launcher.checkpoints.hf_model import parse_hub_repo_id
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.data.assets.formats import file_types
 from launcher.data.assets.formats.documents import Chunk
+from launcher.data.assets.workers import usable_cores
 from launcher.data.tokens import HEADER, MAGIC, tokenizer_conversion_hint
 
 #: Common names of the EOS token, for tokenizers that do not declare one.
 COMMON_EOS_TOKENS = ("<|end_of_text|>", "<|endoftext|>", "</s>", "<eos>", "<|end|>", "[EOS]")
-#: Number of characters tokenized per batch.
-BATCH_CHARS = 1 << 20
+#: Number of characters tokenized per batch. Larger batches are slower, because they do not fit in the CPU's cache.
+BATCH_CHARS_PER_THREAD = 1 << 17
+MAX_BATCH_CHARS = 1 << 20
+#: Number of tokens or index entries that are written at a time.
+BLOCK_ITEMS = 1 << 16
 #: The index stores lengths as int32, so longer documents are split.
 MAX_DOCUMENT_TOKENS = (1 << 31) - 1
 #: Smaller vocabularies are stored as uint16. This is the threshold that Megatron-LM uses.
@@ -91,7 +97,7 @@ class DocumentEncoder:
                 if starts and not (self._parse_special_tokens and tokens[: len(self.bos_ids)] == self.bos_ids):
                     tokens = self.bos_ids + tokens
                 if ends and not (self._parse_special_tokens and tokens[-len(self.eos_ids) :] == self.eos_ids):
-                    tokens = tokens + self.eos_ids
+                    tokens += self.eos_ids
                 yield tokens, ends
 
     def _with_boundaries(self, chunks: Iterable[Chunk]) -> Iterator[tuple[str, bool, bool]]:
@@ -226,48 +232,74 @@ class TokenFileWriter:
         self._path_prefix = name
         self._encoder = encoder
         self._dtype_code, self._array_typecode = (8, "H") if encoder.vocab_size < UINT16_VOCAB_LIMIT else (4, "i")
-        self._lengths = array("i")
+        self._index_draft = Path(f"{name}.idx.part")
+        self._num_documents = 0
+        self._num_tokens = 0
         self.max_token_id = 0
         """Highest token ID written so far."""
 
     def write(self, chunks: Iterable[Chunk]) -> int:
         """Tokenize all documents, overwrite NAME.bin with them, sync it to disk, and return the number of tokens."""
+        block, lengths = array(self._array_typecode), array("i")
         length = 0
-        with open(f"{self._path_prefix}.bin", "wb") as file:
+        with open(f"{self._path_prefix}.bin", "wb") as file, self._index_draft.open("wb") as index:
+            index.seek(HEADER.size)
             for tokens, ends in self._encoder.encode(chunks):
-                file.write(array(self._array_typecode, tokens))
-                self.max_token_id = max(self.max_token_id, max(tokens, default=0))
-
+                block.fromlist(tokens)
                 if length + len(tokens) > MAX_DOCUMENT_TOKENS:
-                    self._lengths.append(length)
+                    lengths.append(length)
                     length = 0
                 length += len(tokens)
                 if ends and length:
-                    self._lengths.append(length)
+                    lengths.append(length)
                     length = 0
+                if len(block) >= BLOCK_ITEMS:
+                    self._flush(block, file, lengths, index)
 
-            file.flush()
-            os.fsync(file.fileno())
-        return sum(self._lengths)
+            self._flush(block, file, lengths, index)
+            _sync(file)
+        return self._num_tokens
+
+    def _flush(self, tokens: array[int], file: BinaryIO, lengths: array[int], index: BinaryIO) -> None:
+        """Write and empty both buffers."""
+        self.max_token_id = int(np.asarray(tokens).max(initial=self.max_token_id))
+        self._num_tokens += len(tokens)
+        self._num_documents += len(lengths)
+        file.write(tokens)
+        index.write(lengths)
+        del tokens[:], lengths[:]
 
     def close(self) -> None:
-        """Write NAME.idx atomically, which makes the token file visible to readers."""
-        count = len(self._lengths)
-        size = array(self._array_typecode).itemsize
-        with open(f"{self._path_prefix}.idx.part", "wb") as file:
-            file.write(HEADER.pack(MAGIC, 1, self._dtype_code, count, count + 1))
-            file.write(self._lengths)
-            file.write(array("q", (size * start for start in accumulate(self._lengths[:-1], initial=0))))
-            file.write(array("q", range(count + 1)))
-        os.replace(f"{self._path_prefix}.idx.part", f"{self._path_prefix}.idx")
+        """Complete NAME.idx atomically, which makes the token file visible to readers."""
+        count = self._num_documents
+        token_bytes = array(self._array_typecode).itemsize
+        with self._index_draft.open("r+b") as index, self._index_draft.open("rb") as lengths:
+            index.write(HEADER.pack(MAGIC, 1, self._dtype_code, count, count + 1))
+            index.seek(0, os.SEEK_END)
+            lengths.seek(HEADER.size)
+            offset = 0
+            for first in range(0, count, BLOCK_ITEMS):
+                sizes = token_bytes * np.fromfile(lengths, np.int32, min(BLOCK_ITEMS, count - first)).astype(np.int64)
+                index.write((offset + sizes.cumsum() - sizes).tobytes())
+                offset += int(sizes.sum())
+            for first in range(0, count + 1, BLOCK_ITEMS):
+                index.write(np.arange(first, min(first + BLOCK_ITEMS, count + 1), dtype=np.int64).tobytes())
+            _sync(index)
+        self._index_draft.replace(f"{self._path_prefix}.idx")
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
 
 
 def _batches(chunks: Iterable[tuple[str, bool, bool]]) -> Iterator[list[tuple[str, bool, bool]]]:
-    """Group chunks into batches of about `BATCH_CHARS` characters."""
+    """Group chunks into batches that keep the tokenizer's threads busy."""
+    limit = min(MAX_BATCH_CHARS, BATCH_CHARS_PER_THREAD * usable_cores())
     batch: list[tuple[str, bool, bool]] = []
     size = 0
     for chunk in chunks:
-        if batch and size + len(chunk[0]) > BATCH_CHARS:
+        if batch and size + len(chunk[0]) > limit:
             yield batch
             batch = []
             size = 0

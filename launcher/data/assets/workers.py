@@ -14,6 +14,24 @@ from launcher.common.errors import KitError
 from launcher.common.import_paths import safe_multiprocessing
 from launcher.common.parent import die_with_parent
 
+#: The `tokenizers` library reads its number of threads from this variable.
+THREADS_VARIABLE = "RAYON_NUM_THREADS"
+
+
+def usable_cores() -> int:
+    """Return how many cores all workers together may use, given the CPU affinity and the user's limit on threads."""
+    cores = len(os.sched_getaffinity(0))
+    limit = os.environ.get(THREADS_VARIABLE, "")
+    has_limit = limit.isdecimal() and int(limit) > 0
+    return min(cores, int(limit)) if has_limit else cores
+
+
+def limit_threads(threads: int) -> None:
+    """Set the number of tokenizer threads, before this process tokenizes its first batch."""
+    os.environ[THREADS_VARIABLE] = str(threads)
+    if threads == 1:  # Handing each batch to a single other thread only costs time.
+        os.environ["TOKENIZERS_PARALLELISM"] = "false"
+
 
 @contextlib.contextmanager
 def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
@@ -23,14 +41,14 @@ def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
     workers itself, and `BrokenProcessPool` is converted to KitError.
     """
     context = multiprocessing.get_context("spawn")
-    threads = max(1, len(os.sched_getaffinity(0)) // count)
+    threads = max(1, usable_cores() // count)
     with safe_multiprocessing(), ProcessPoolExecutor(count, context, init_worker, (threads,)) as pool:
         try:
             yield pool
         except BrokenProcessPool as error:
             raise KitError(
                 "a worker process was killed; check the available memory and the CPU time limit (`ulimit -t`), then "
-                "run the command again. Finished files are kept"
+                "run the command again, or tokenize in a Slurm job with --tasks. Finished files are kept"
             ) from error
         except BaseException:
             for process in multiprocessing.active_children():
@@ -43,5 +61,5 @@ def init_worker(threads: int) -> None:
     die_with_parent()
     # Ctrl-C also reaches the parent, which kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    os.environ["RAYON_NUM_THREADS"] = str(threads)  # Read by the `tokenizers` library.
+    limit_threads(threads)
     os.environ["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
