@@ -24,29 +24,37 @@ DEFAULT_VALIDATION_SET = "c4_validation"
 NEW_NAME_ADVICE = "import the new data under a new --name, with --first-shard for more C4 shards (docs/guides/data.md)"
 
 
-def protect_all_readers(env: Mapping[str, str], slurm: Slurm, echo: Echo, folder: Path, names: Collection[str]) -> None:
+def protect_all_readers(
+    env: Mapping[str, str], slurm: Slurm, echo: Echo, folder: Path, names: Collection[str], *, is_repair: bool = False
+) -> None:
     """Apply `require_no_reader` to the clone's runs and to those in ``TFT_OUTPUTS``, which read the clone's assets."""
     roots = {default_outputs().resolve()}
     if env.get("TFT_OUTPUTS"):
         roots.add(Path(env["TFT_OUTPUTS"]).expanduser().resolve())
     for root in sorted(roots):
-        require_no_reader(Outputs(root), slurm, echo, folder, names)
+        require_no_reader(Outputs(root), slurm, echo, folder, names, is_repair=is_repair)
 
 
-def require_no_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, names: Collection[str]) -> None:
+def require_no_reader(
+    outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, names: Collection[str], *, is_repair: bool = False
+) -> None:
     """Raise UsageError if changing the token files ``names`` in ``folder`` would harm a run in ``outputs``."""
     if not names:
         return
     location = os.path.realpath(folder)
     changed = {location, *(os.path.join(location, name) for name in names)}
-    _require_no_active_reader(outputs, slurm, echo, folder, changed)
+    _require_no_active_reader(outputs, slurm, echo, folder, changed, is_repair=is_repair)
     _require_no_stopped_reader(outputs, echo, folder, changed)
 
 
-def _require_no_active_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, changed: set[str]) -> None:
+def _require_no_active_reader(
+    outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, changed: set[str], *, is_repair: bool
+) -> None:
     """Protect the data of active runs. A failed query only causes a warning, because the ranks also detect a change."""
     try:
         readers = [run for run in outputs.runs() if not run.has_ended() and changed & _data_paths(run)]
+        if is_repair:  # A repair harms only a run that started without the damaged files.
+            readers = [run for run in readers if _has_original_data(run, changed, _identify)]
         active = active_runs(outputs, slurm, echo) if readers else []
     except QueryError as error:
         echo(f"warning: could not check whether an active run reads {folder}: {error}")
@@ -59,7 +67,7 @@ def _require_no_active_reader(outputs: Outputs, slurm: Slurm, echo: Echo, folder
 
 def _require_no_stopped_reader(outputs: Outputs, echo: Echo, folder: Path, changed: set[str]) -> None:
     """Protect the sample order of stopped runs. A run that has finished or was continued only causes a warning."""
-    inspect = cache(lambda path: inspect_dataset(path)[0])
+    inspect = cache(_identify)
     readers = [run for run in outputs.runs() if _would_lose_sample_order(run, changed, inspect)]
     unfinished = [
         run.name for run in readers if not (run.finished.exists() or find_latest_successor(outputs, run.name))
@@ -82,9 +90,19 @@ def _would_lose_sample_order(run: RunDir, changed: set[str], inspect: Callable[[
     A dataset that has already changed is not protected, so that it can be restored.
     """
     try:
+        return bool(list_checkpoints(run.checkpoints)) and _has_original_data(run, changed, inspect)
+    except (KitError, OSError):  # The run is private.
+        return False
+
+
+def _identify(path: str) -> Dataset:
+    return inspect_dataset(path)[0]
+
+
+def _has_original_data(run: RunDir, changed: set[str], inspect: Callable[[str], Dataset]) -> bool:
+    """Return True if a ``changed`` path still holds the training data with which the run started."""
+    try:
         saved = SavedRun(run, run.manifest())
-        if not list_checkpoints(run.checkpoints):
-            return False
         parts = _training_sets(saved)
         for part, recorded in zip(parts, saved.manifest.datasets, strict=False):
             original = Dataset(path=part.path, tokens=recorded["tokens"], fingerprint=recorded.get("fingerprint", ""))
