@@ -48,7 +48,10 @@ def summarize_data(
     missing_samples = _planned_shortfall(config, first_step, micro_batches) * phase.samples // micro_batches
     tokens = (steps * phase.samples - missing_samples) * phase.seq_len
     read_at_end = phase.with_shortfall(start.shortfall + missing_samples).tokens_read(training.steps)
-    epochs = (format_epochs(part.name, read_at_end[part.path] / datasets[part.path].tokens) for part in phase.entries)
+    epochs = (
+        format_epochs(training.dataset_path or part.name, read_at_end[part.path] / datasets[part.path].tokens)
+        for part in phase.entries
+    )
     lines = [f"{steps:,} steps read {tokens:,} tokens. By the end, the model will have read {', '.join(epochs)}"]
     if start.step:
         lines.insert(0, f"phase {start.finished_phases + 1} of training starts after step {start.step:,}")
