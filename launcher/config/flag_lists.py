@@ -47,3 +47,13 @@ def flatten_fields(sections: Mapping[str, Any], prefix: str = "") -> dict[str, A
     for name, value in sections.items():
         values |= flatten_fields(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
     return values
+
+
+def is_positional(word: str, earlier_flags: Sequence[str]) -> bool:
+    """Return True if ``word`` is neither a flag nor the value of the preceding flag."""
+    if word.startswith("-"):
+        return False
+    if not earlier_flags:
+        return True
+    follows_file_flag = earlier_flags[-1].endswith(("file", "path", "description"))
+    return word.lower().endswith((".toml", ".yaml", ".yml")) and not follows_file_flag

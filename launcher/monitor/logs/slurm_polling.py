@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 
 from launcher.checkpoints.on_disk import list_checkpoints, saves_in_progress
-from launcher.common.errors import KitError
+from launcher.common.errors import HiddenJobsError, KitError
 from launcher.common.events.event_types import (
     Event,
     NodeEvent,
@@ -21,6 +21,7 @@ from launcher.common.logs import ignore_errors
 from launcher.common.protocol.exit_causes import Cause
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
+from launcher.monitor.published_status import read_current_status
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.requeues import is_obsolete, was_stopped
 from launcher.monitor.state.run_state import RunState
@@ -48,6 +49,11 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
     try:
         nodes = {} if run.is_local else {node.name: node for node in node_client.nodes()}
         status = ClusterStatus(jobs=task_client.tasks(run), nodes=nodes)
+    except HiddenJobsError as error:
+        status = ClusterStatus(problem=str(error), are_jobs_hidden=True)
+        if published := read_current_status(run):
+            status = ClusterStatus(jobs=published.jobs, nodes=nodes)
+            started_at = published.queried_at
     except (KitError, OSError) as error:  # OSError means that the run directory is unavailable.
         status = ClusterStatus(problem=str(error))
 

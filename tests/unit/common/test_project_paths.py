@@ -103,7 +103,7 @@ def test_console_script_and_python_m_print_same_command_name_in_errors(folder: P
     code = "import sys; sys.argv[0] = '/bin/launcher'; from launcher.__main__ import program; program()"
     for args in ["-c", code], ["-m", "launcher"]:
         result = subprocess.run(
-            [sys.executable, *args, "submit", "--training.steps=5"],
+            [sys.executable, *args, "submit", "--training.steps=5", "--", "torchrun"],
             cwd=folder,
             env={"PYTHONPATH": str(REPOSITORY)},
             capture_output=True,

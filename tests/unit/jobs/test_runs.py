@@ -13,7 +13,7 @@ from launcher.common.events.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.common.protocol.exit_causes import Next
-from launcher.jobs import cancel, runs
+from launcher.jobs import cancel, run_table, runs
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from launcher.slurm.run_jobs import JobTag
@@ -36,7 +36,7 @@ def test_run_with_deleted_folder_can_be_listed_and_cancelled(
     messages: list[str] = []
 
     assert [run.name for run in runs.active_runs(outputs, slurm)] == ["tft-50"]
-    assert [row[0] for row in runs.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
+    assert [row[0] for row in run_table.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
 
     cancel.cancel(runs.find_run_or_active(outputs, "50", slurm), slurm, messages.append)
     assert calls_of(fake_run, "scancel") == [("scancel", "50")]
@@ -73,8 +73,8 @@ def test_run_lookup_defaults_to_the_only_active_run_and_finds_an_ended_run_by_jo
 
 
 def test_run_table_shows_groups_and_steps(run: RunDir, ended_run: RunDir) -> None:
-    assert list(runs.run_table_rows([run]))[1][2:] == ("0 of 2", "0", "STARTING")
-    assert list(runs.run_table_rows([ended_run]))[1][3] == "0 of 100", "the table counts steps, not syncs"
+    assert list(run_table.run_table_rows([run]))[1][3:] == ("0 of 2", "0", "-", "STARTING")
+    assert list(run_table.run_table_rows([ended_run]))[1][4] == "0 of 100", "the table counts steps, not syncs"
 
 
 @pytest.mark.parametrize(
@@ -124,11 +124,11 @@ def test_list_shows_a_job_that_failed_before_its_manifest_only_with_all(tmp_path
     outputs.run_for_array(50).path.mkdir(parents=True)
     fake_run.on("squeue")
     lines: list[str] = []
-    runs.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=False)
+    run_table.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=False)
     assert lines[1] == "no run is active"
     assert "list --all" in lines[2]
-    runs.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=True)
-    assert lines[4].split() == ["tft-50", "-", "-", "-", "FAILED"]
+    run_table.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=True)
+    assert lines[4].split() == ["tft-50", "-", "-", "-", "-", "-", "FAILED"]
 
 
 @pytest.mark.timeout(20)
@@ -136,5 +136,5 @@ def test_list_shows_active_runs_before_ended_ones(ended_run: RunDir, tmp_path: P
     set_task_states(fake_run, "RUNNING", "RUNNING")
     fake_run.on("sinfo")
     lines: list[str] = []
-    runs.print_run_table(Outputs(tmp_path), Slurm(fake_run), lines.append, with_ended=True)
+    run_table.print_run_table(Outputs(tmp_path), Slurm(fake_run), lines.append, with_ended=True)
     assert [line.split()[0] for line in lines] == ["RUN", "tft-50", "tft-40"]

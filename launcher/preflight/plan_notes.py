@@ -1,0 +1,30 @@
+"""Select the lines of a run's plan that `status` and `monitor` repeat."""
+
+from __future__ import annotations
+
+from launcher.preflight.checks import PreflightResult
+from launcher.preflight.summary import Topic
+
+#: A resume's plan quotes these commands if they change. They may contain a secret, and checkpoints contain the notes.
+COMMAND_OPTIONS = ("--on-alert", "--after-checkpoint")
+
+
+def select_plan_notes(training: PreflightResult) -> list[str]:
+    topics = {Topic.START}
+    if not training.saves:
+        topics.add(Topic.CHECKPOINTS)
+    if _reads_data_twice(training):
+        topics.add(Topic.DATA)
+
+    notes = []
+    for topic, text in training.summary:
+        if topic in topics and not any(option in text for option in COMMAND_OPTIONS):
+            notes.append(f"{topic.value}: {text}")
+    return [*notes, *training.messages]
+
+
+def _reads_data_twice(training: PreflightResult) -> bool:
+    if not (training.steps and training.phases):
+        return False
+    tokens = (training.steps - training.phases[-1]["first"]) * training.tokens_per_step
+    return any(each["read"] + tokens * each["share"] >= 2 * each["tokens"] for each in training.datasets)
