@@ -10,7 +10,7 @@ from pathlib import Path
 from launcher.common.errors import KitError, UsageError
 from launcher.data.assets import sources
 from launcher.data.assets.formats.documents import ReadOptions
-from launcher.data.assets.progress import record_position
+from launcher.data.assets.import_progress import record_position
 from launcher.data.assets.sources import SourceRecord
 from launcher.data.assets.text_folder import document_reader
 from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
