@@ -1,0 +1,82 @@
+"""The plan states what a run really reads and at which learning rate it ends. The advised flags remove each warning."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support import resumes
+from tests.support.data_files import write_tokens
+from tests.support.resumes import submit
+
+
+@pytest.fixture(autouse=True)
+def _workspace(tmp_path, monkeypatch):
+    resumes.set_up(tmp_path, monkeypatch)
+
+
+def advised_flag(run, warning):
+    return re.search(rf"warning: .*{warning}.*`-- (\S+)`", run.text)[1]
+
+
+def test_second_and_third_stage_warn_of_repeated_samples():
+    first = submit()
+    checkpoint = first.save(20)
+    repeating = submit(weights=checkpoint)
+    assert repeating.samples(1, 2) == first.samples(1, 2)
+    second = submit(advised_flag(repeating, f"repeats the samples that {first.name} read from a"), weights=checkpoint)
+    assert second.samples(1, 2) != first.samples(1, 2)
+    for run in (second, submit("--training.dataset=b", weights=checkpoint), submit(resume=first.name)):
+        assert "repeats" not in run.text
+
+    Path("outputs/assets/a").rename("outputs/assets/renamed")
+    Path("outputs/assets/a").symlink_to("renamed")
+    third = submit("--training.dataset=renamed=1,b=1", weights=second.save(20))
+    assert advised_flag(third, f"{first.name} read from renamed,") == "--debug.seed=2"
+
+
+@pytest.mark.parametrize(
+    ("inherited", "outcome"),
+    [
+        ("--lr_scheduler.total_steps=1000", "never decays"),
+        ("--lr_scheduler.total_steps=50", "does not finish its decay"),
+        ("--lr_scheduler.min_lr_factor=1", "never decays"),
+    ],
+)
+def test_cooldown_that_does_not_decay_gets_warning(inherited, outcome):
+    first = submit(inherited, "--training.steps=30")
+    first.save(20)
+    unchanged = submit(resume=first.name).text
+    assert "the learning rate ends at" in unchanged
+    assert "warning" not in unchanged
+
+    cooldown = ("--training.steps=40", "--lr_scheduler.decay_ratio=0.5")
+    fixed = submit(*cooldown, advised_flag(submit(*cooldown, resume=first.name), outcome), resume=first.name)
+    assert "the learning rate ends at 4e-05 at step 40" in fixed.text
+    assert "warning" not in fixed.text
+
+
+def test_dataset_name_that_path_overrides_gets_warning():
+    expected = submit("--training.dataset=b").samples(1, 2)
+    resumes.write_dataset("data/web", 3)
+    assert "overrides" not in submit("--training.dataset_path=data/web").text
+    Path("c.toml").write_text(resumes.CONFIG.replace('dataset = "a"', 'dataset = "label"\ndataset_path = "data/web"'))
+    assert "overrides" not in submit().text
+
+    overridden = submit("--training.dataset=b")
+    assert "will have read data/web" in overridden.text
+    fixed = submit("--training.dataset=b", advised_flag(overridden, "overrides the dataset name b"))
+    assert fixed.samples(1, 2) == expected
+
+
+def test_validation_file_in_training_folder_gets_warning():
+    write_tokens(Path("outputs/assets/a/web.val"), range(20))
+    assert "look like validation or test data: web.val." in submit().text
+
+
+@pytest.mark.parametrize("remainder", ["old.source", "old.bin"])
+def test_gap_that_may_be_intended_gets_only_warning(remainder):
+    Path("outputs/assets/a", remainder).touch()
+    assert re.search(r"warning: .* is incomplete: .*old\.idx", submit().text)
