@@ -20,6 +20,7 @@ import pytest
 from launcher.common.errors import KitError, QueryError
 from launcher.common.events import Event, append_events, launcher_log
 from launcher.common.events.event_types import (
+    CheckpointEvent,
     CommitEvent,
     EndEvent,
     LeaveEvent,
@@ -773,6 +774,23 @@ def test_script_that_ignores_run_cancellation_is_stopped_and_its_lock_file_is_re
         run_launcher(keeps_training, manifest=replace(MANIFEST, script="train.py", python="python", lighthouse="")) == 0
     )
     assert not lock.exists()
+
+
+@pytest.mark.parametrize("problem", ["", "No space left on device"])
+def test_ranks_outlive_the_cancel_timeout_only_while_they_retry_a_save(run_launcher, run, monkeypatch, problem):
+    late_polls = []
+
+    def saves_late(ranks):
+        if not ranks.requests:
+            launcher_log.record_event(run.events(1), CheckpointEvent(step=7, problem=problem), replica=1, attempt=1)
+            mailbox.request_shutdown(run, [1])
+            return None
+        late_polls.append(True)
+        return [] if len(late_polls) == 5 else None
+
+    monkeypatch.setattr(trainer_workload.TrainerWorkload, "cancel_timeout", 0.0)
+    assert run_launcher(saves_late, manifest=replace(MANIFEST, saves=True)) == 0
+    assert (len(late_polls) == 5) == bool(problem)
 
 
 def test_group_of_cancelled_run_exits_without_requeue_or_restart(
