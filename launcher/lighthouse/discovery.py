@@ -123,6 +123,6 @@ def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, Lighthous
     for candidate in rank_lighthouses(outputs, only_own=True):
         url, folder = candidate.address.url, candidate.folder
         is_up = not (candidate.problem or folder.is_hosted() or status_problem(url))
-        if is_up and folder.release_if_ended(slurm):
+        if is_up and not folder.is_guarding_other_run() and folder.release_if_ended(slurm):
             return url, folder
     return None

@@ -85,6 +85,10 @@ def _claim_or_request(
         if candidate.problem and _wait_for_heartbeat(folder):
             errors.append(NoLighthouseError(unreachable_message(url, candidate.problem)))
             continue
+        if not candidate.problem and folder.takeover_terms() and folder.is_guarding_other_run(array):
+            errors.append(NoLighthouseError(f"the lighthouse {url} serves another run"))
+            occupied.append(candidate)
+            continue
         try:
             _require_same_outputs(folder, outputs)
             folder.claim(array, method, slurm)

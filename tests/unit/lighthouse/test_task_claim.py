@@ -6,6 +6,7 @@ import os
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.common.locks import acquire_lock
 from launcher.config.settings import Settings
 from launcher.lighthouse import single_run
 from launcher.lighthouse.discovery import NoLighthouseError
@@ -114,3 +115,12 @@ def test_live_lighthouse_behind_a_firewall_is_an_error(publish, claim, monkeypat
     replace_sleep(monkeypatch, lambda seconds: folder.write_heartbeat(1))
     with pytest.raises(NoLighthouseError, match="cannot be reached"):
         claim()
+
+
+def test_next_array_leaves_a_failed_run_its_guardian_until_that_has_sent_its_alerts(publish, claim, run, monkeypatch):
+    monkeypatch.setattr(LighthouseDir, "_wait_for_run_end", lambda *_: True)
+    publish("login")
+    claim(50)
+    with acquire_lock(run.guardian_lock):
+        assert claim(51) == "tft-51"
+    assert claim(52) == "login"
