@@ -126,6 +126,7 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
         manifest: Manifest = MANIFEST,
         others: Sequence[FakeRanks] = (),
         nodes: tuple[str, ...] = ("w0",),
+        has_grace_time: bool = False,
         **settings: str,
     ) -> int:
         queue = list(polls)
@@ -148,7 +149,7 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
             slurm=Slurm(fake_run),
             excluded_nodes={"silent"},
         )
-        return run_attempts(context, env, lighthouse_link.LighthouseLink(context, print))
+        return run_attempts(context, env, lighthouse_link.LighthouseLink(context, print), has_grace_time=has_grace_time)
 
     yield run_launcher
     for number, handler in previous_handlers.items():
@@ -298,6 +299,21 @@ def test_group_that_exits_cleanly_on_sigusr1_is_requeued_even_without_leave_even
 
     assert run_launcher(poll) == REQUEUE_EXIT_CODE
     assert not run.finished.exists()
+
+
+@pytest.mark.parametrize(("preempted_at", "cause"), [("12:00:00", "PREEMPTED"), ("10:00:00", "MOVED")])
+def test_group_that_leaves_in_its_grace_time_records_a_preemption(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun, preempted_at: str, cause: str
+) -> None:
+    fake_run.on("scontrol", "show", "job", out=f"StartTime=2026-01-01T11:00:00 PreemptTime=2026-01-01T{preempted_at}")
+    results = iter([None])
+
+    def poll(ranks: FakeRanks) -> list[Failure] | None:
+        os.kill(os.getpid(), signal.SIGUSR1)
+        return next(results, [])
+
+    assert run_launcher(poll, has_grace_time=True) == REQUEUE_EXIT_CODE
+    assert [event["cause"] for event in group_events(run)] == [cause]
 
 
 def test_ranks_that_leave_after_a_direct_signal_are_restarted(run_launcher: Callable[..., int], run: RunDir) -> None:
