@@ -54,9 +54,9 @@ class WatchedExchange(TreeAllReduce):
 
         self._stream = Stream(GPU)
 
-    def _reduce_chunk(self, total: torch.Tensor, parts: Sequence[torch.Tensor]) -> Iterator[bool]:
+    def _reduce_chunk_over_nccl(self, total: torch.Tensor, parts: Sequence[torch.Tensor]) -> Iterator[bool]:
         self.chunks += 1
-        return super()._reduce_chunk(total, parts)
+        return super()._reduce_chunk_over_nccl(total, parts)
 
 
 def main() -> None:

@@ -90,7 +90,7 @@ def lose_source_after_heal_and_cancel(rank: Rank) -> tuple[int, str]:
 
     if rank.group == 1:
         eventually(has_trained.exists, 60, "the first group has trained alone")
-    with patch.object(state_copy, "TCP_MESSAGE_BYTES", message_bytes), contextlib.suppress(InterruptedError):
+    with patch.object(state_copy, "MESSAGE_BYTES", message_bytes), contextlib.suppress(InterruptedError):
         rank.train(before_try)
     return rank.membership.manager.current_step(), rank.state_hash()
 
