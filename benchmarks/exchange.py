@@ -14,8 +14,9 @@ import argparse
 import json
 import multiprocessing
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
+from functools import partial
 from multiprocessing.connection import Connection
 from statistics import median
 from typing import Any
@@ -40,6 +41,9 @@ ROUNDS = 3
 #: The timeout of each sum.
 TIMEOUT = timedelta(seconds=60)
 ALL_REDUCE = "float32 all-reduce"
+
+Methods = Callable[[WatchedGlooGroup], Iterator[tuple[str, Callable[[], None]]]]
+Clock = Callable[[], float]
 
 
 def rendezvous(store: str, rank: int, groups: int) -> WatchedGlooGroup:
@@ -92,8 +96,8 @@ def sum_methods(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str,
     yield "the kit", tree_all_reduce
 
 
-def run_group(pipe: Connection, host: Host, rank: int, groups: int, megabits: int) -> None:
-    """Run one replica group, and send each method's median time: wall time, or CPU time without a link limit."""
+def run_group(pipe: Connection, host: Host, rank: int, groups: int, methods: Methods, clock: Clock) -> None:
+    """Run one replica group, and send each method's median time."""
     host.enter()
     torch.set_num_threads(1)
     if rank == 0:
@@ -102,10 +106,9 @@ def run_group(pipe: Connection, host: Host, rank: int, groups: int, megabits: in
     members = rendezvous(pipe.recv(), rank, groups)
 
     seconds: dict[str, list[float]] = {}
-    clock = time.perf_counter if megabits else time.process_time
-    methods = dict(sum_methods(members, megabits))
+    functions = dict(methods(members))
     for number in range(ROUNDS + 1):
-        for name, work in methods.items():
+        for name, work in functions.items():
             members.allreduce_max(torch.zeros(1), TIMEOUT)  # A barrier.
             started = clock()
             work()
@@ -115,31 +118,41 @@ def run_group(pipe: Connection, host: Host, rank: int, groups: int, megabits: in
     pipe.recv()  # Stay alive while the other groups may still be receiving.
 
 
-def measure(groups: int, megabits: int) -> dict[str, float]:
-    """Return each method's time as a multiple of the links' minimum or, without a link limit, its GB/s per core."""
-    context: Any = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__])
+def time_methods(all_hosts: Sequence[Host], methods: Methods, clock: Clock = time.perf_counter) -> dict[str, float]:
+    """Run the methods in turns with one group per host, and return their times in the slowest group."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([gloo.__name__])
     pipes = []
     processes = []
-    with hosts(groups, megabits) as all_hosts:
-        try:
-            for rank, host in enumerate(all_hosts):
-                pipe, child_pipe = context.Pipe()
-                processes.append(context.Process(target=run_group, args=(child_pipe, host, rank, groups, megabits)))
-                processes[-1].start()
-                pipes.append(pipe)
+    try:
+        for rank, host in enumerate(all_hosts):
+            pipe, child_pipe = context.Pipe()
+            arguments = child_pipe, host, rank, len(all_hosts), methods, clock
+            processes.append(context.Process(target=run_group, args=arguments))
+            processes[-1].start()
+            child_pipe.close()
+            pipes.append(pipe)
 
-            store = receive(pipes[0])
-            for pipe in pipes:
-                pipe.send(store)
-            results = [receive(pipe) for pipe in pipes]
-        finally:
-            for process in processes:
-                process.kill()
-                process.join()
+        store = receive(pipes[0])
+        for pipe in pipes:
+            pipe.send(store)
+        results = [receive(pipe) for pipe in pipes]
+    finally:
+        for process in processes:
+            process.kill()
+            process.join()
+    return {name: max(each[name] for each in results) for name in results[0]}
+
+
+def measure(groups: int, megabits: int) -> dict[str, float]:
+    """Return each method's time as a multiple of the links' minimum or, without a link limit, its GB/s per core."""
+    clock = time.perf_counter if megabits else time.process_time
+    with hosts(groups, megabits) as all_hosts:
+        for host in all_hosts:
+            host.set_congestion_control("cubic")
+        slowest = time_methods(all_hosts, partial(sum_methods, megabits=megabits), clock)
 
     sent = 2 * (groups - 1) / groups * ELEMENTS * 4
-    slowest = {name: max(each[name] for each in results) for name in results[0]}
     if not megabits:
         return {name: sent / seconds / 1e9 for name, seconds in slowest.items()}
     return {name: seconds * megabits * 1e6 / (8 * sent) for name, seconds in slowest.items()}
@@ -147,7 +160,7 @@ def measure(groups: int, megabits: int) -> dict[str, float]:
 
 def receive(pipe: Connection) -> Any:
     if not pipe.poll(600):
-        raise TimeoutError("a group says nothing")
+        raise TimeoutError("a group sent no result")
     return pipe.recv()
 
 

@@ -29,6 +29,17 @@ class Host:
 
     name: str
     address: str
+    switch: str
+    port: str
+    """The namespace and the interface at the other end of the link."""
+
+    def set_congestion_control(self, algorithm: str) -> None:
+        _ip("-n", self.name, "route", "change", f"{SUBNET}.0/24", "dev", "eth0", "congctl", algorithm)
+
+    def scale_down_link(self, bytes_per_second: float) -> None:
+        """Apply `scaled_link_commands` in both directions."""
+        for namespace, interface in ((self.name, "eth0"), (self.switch, self.port)):
+            _ip("netns", "exec", namespace, "sh", "-c", scaled_link_commands(interface, bytes_per_second))
 
     def enter(self) -> None:
         """Move this process to the host."""
@@ -42,8 +53,8 @@ class Host:
 def hosts(count: int, megabits: int) -> Iterator[list[Host]]:
     """Create hosts whose links carry ``megabits`` Mbit/s in each direction, or 0 for no limit. Requires root."""
     prefix = f"tft{os.getpid()}"
-    created = [Host(f"{prefix}-{number}", f"{SUBNET}.{number + 1}") for number in range(count)]
     switch = f"{prefix}-switch"
+    created = [Host(f"{prefix}-{number}", f"{SUBNET}.{number + 1}", switch, f"port{number}") for number in range(count)]
     # Deletes the namespaces when its input closes, even if this process is killed.
     cleaner = subprocess.Popen(
         [
@@ -62,15 +73,30 @@ def hosts(count: int, megabits: int) -> Iterator[list[Host]]:
         _ip("netns", "add", switch)
         _ip("-n", switch, "link", "add", "bridge", "type", "bridge")
         _ip("-n", switch, "link", "set", "bridge", "up")
-        for number, host in enumerate(created):
-            _connect(host, switch, f"port{number}", megabits)
+        for host in created:
+            _connect(host, megabits)
         yield created
     finally:
         cleaner.communicate(timeout=60)
 
 
-def _connect(host: Host, switch: str, port: str, megabits: int) -> None:
+def scaled_link_commands(device: str, bytes_per_second: float) -> str:
+    """Return shell commands that slow a link to the speed of a scale model, with a queue that drops nothing.
+
+    Small packets bypass that queue. Heartbeats and pings would otherwise wait for seconds, unlike on a fast link.
+    """
+    limit = f"rate {bytes_per_second:.0f}bps burst 64kb cburst 64kb quantum 65536"
+    shorter_than_512_bytes = "u16 0 0xfe00 at 2"
+    return f"""set -e
+        tc qdisc replace dev {device} root handle 1: htb default 1
+        tc class add dev {device} parent 1: classid 1:1 htb {limit}
+        tc qdisc add dev {device} parent 1:1 pfifo limit 100000
+        tc filter add dev {device} protocol ip u32 match {shorter_than_512_bytes} flowid 1:0"""
+
+
+def _connect(host: Host, megabits: int) -> None:
     """Create a host's namespace, and connect it to the switch."""
+    switch, port = host.switch, host.port
     _ip("netns", "add", host.name)
     _ip("-n", host.name, "link", "add", "eth0", "type", "veth", "peer", "name", port, "netns", switch)
     _ip("-n", switch, "link", "set", port, "master", "bridge", "up")

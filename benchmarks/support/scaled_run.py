@@ -7,9 +7,11 @@ import itertools
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple, TypedDict
 
 from benchmarks.support import scale
+from benchmarks.support.links import scaled_link_commands
 from benchmarks.support.scaled_systems import Network, System
 from benchmarks.support.step_log import Process, Step, lost_seconds, missing_group_seconds, read_steps
 from benchmarks.support.trials import production_cluster
@@ -124,20 +126,8 @@ class ScaledRun:
         self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]
 
     def _throttle_links(self) -> None:
-        """Limit the workers' links, with a queue that is long enough not to drop packets.
-
-        Small packets bypass that queue. Heartbeats and pings would otherwise wait for seconds, unlike on a fast link.
-        """
-        limit = f"rate {self.network.value:.0f}bps burst 64kb cburst 64kb quantum 65536"
-        shorter_than_512_bytes = "u16 0 0xfe00 at 2"
-
-        def commands(device: str) -> str:
-            return f"""set -e
-                tc qdisc replace dev {device} root handle 1: htb default 1
-                tc class add dev {device} parent 1: classid 1:1 htb {limit}
-                tc qdisc add dev {device} parent 1:1 pfifo limit 100000
-                tc filter add dev {device} protocol ip u32 match {shorter_than_512_bytes} flowid 1:0"""
-
+        """Limit the workers' links, with a queue that is long enough not to drop packets."""
+        commands = partial(scaled_link_commands, bytes_per_second=self.network.value)
         for worker in self.cluster.workers:
             self.cluster.root(commands("eth0"), on=worker)
             self.cluster.root(commands(worker))  # The switch's port limits what the node receives.

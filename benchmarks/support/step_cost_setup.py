@@ -23,7 +23,7 @@ BUILTIN_TRAINER = System("Built-in trainer")
 
 
 class Workload(NamedTuple):
-    """A Llama of which each group computes one micro-batch per step."""
+    """A Llama, and how the groups train it."""
 
     dim: int
     layers: int
@@ -32,6 +32,8 @@ class Workload(NamedTuple):
     """Whether FSDP shards the model as a whole. That saves CPU time in the passes, and changes nothing after them."""
     returns_freed_memory: bool = False
     """Whether freed tensors go back to the kernel. That is slower, but the resident memory then has no unused gaps."""
+    micro_batches: int = 1
+    """Micro-batches per group and step."""
     ranks: int = 2
     """Ranks per group. torchtitan averages across torchft groups only if the model is sharded."""
 
