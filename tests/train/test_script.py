@@ -22,8 +22,8 @@ from launcher.common.events import parse_event
 from launcher.common.system import process_identity, wait_until
 from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
-from launcher.train import rank
 from launcher.train.runtime import injected_faults
+from tests.support.numa import assert_rank_binds_to_numa_node_of_its_gpu
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 from tests.support.waiting import eventually
@@ -69,14 +69,7 @@ print("stores of", groups.create_store_client.__module__)
 
 
 def test_rank_is_bound_to_numa_node_of_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    from torch.numa import binding
-
-    bound: list[Any] = []
-    monkeypatch.setenv("LOCAL_RANK", "3")
-    monkeypatch.setattr(os, "sched_setaffinity", lambda *details: bound.append(details))
-    monkeypatch.setattr(binding, "_node_get_logical_cpus_to_bind_to", lambda gpu_index: {gpu_index})
-    rank.bind_to_gpu_numa_node()
-    assert bound == [(0, {3})]
+    assert_rank_binds_to_numa_node_of_its_gpu(monkeypatch)
 
 
 @pytest.fixture
