@@ -24,7 +24,7 @@ from launcher.common.system import process_identity
 from launcher.config.setting_layers import resolve_settings
 from launcher.node import transport_choice
 from launcher.run.directory import Outputs
-from launcher.tools.gpu_check import check_context, exchange_checks, model_checks, script_checks
+from launcher.tools.gpu_check import check_context, exchange_checks, model_checks, script_checks, speed_check
 from launcher.tools.gpu_check.catalog import ALL_CHECKS, DEFAULT_CHECKS, Check, select_checks, total_seconds
 from launcher.tools.gpu_check.check_context import CheckContext, CheckRequest
 from launcher.tools.gpu_check.check_job import JobOutput, build_request, job_flags
@@ -33,7 +33,7 @@ from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memor
 from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
-from launcher.train.extras.gpu_workloads.workload_types import StepResult, StressResult
+from launcher.train.extras.gpu_workloads.workload_types import SpeedResult, StepResult, StressResult
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -63,7 +63,7 @@ def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = No
 
 
 @pytest.mark.gpu
-@pytest.mark.timeout(700)  # The command itself stops after ten minutes.
+@pytest.mark.timeout(820)  # The command itself stops after 12 minutes.
 def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affect_later_runs(
     gpus: dict[str, str], tmp_path: Path
 ) -> None:
@@ -71,7 +71,7 @@ def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affe
 
     assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
     assert "both replica groups have the same weights after the heal" in report
-    assert "a micro-batch takes" in report
+    assert len(re.findall(r"llama3.1-8b(-fast)?.toml \| [\d,]+ \| \d+% \| \d+ of \d+ GiB", report)) == 2
     assert "**None of 4 checks failed**" in report
     assert not Outputs(tmp_path).gpu_check_result.exists(), "a small check must not affect later runs"
     assert not Outputs(tmp_path).runs(), "the check's runs must not become the user's latest run"
@@ -239,12 +239,29 @@ def test_gpu_check_skips_check_that_could_exceed_deadline(tmp_path: Path) -> Non
     assert lines[-1].endswith("gpu-check --only crashes`")
 
 
+@pytest.mark.parametrize(
+    ("fast_speed", "missing", "fastest"),
+    [(7600, "", "8b-fast"), (5000, "", "8b"), (None, "", "8b"), (7600, "gcc", "8b")],
+)
+def test_speed_check_names_the_fastest_config_that_fits_and_compiles(
+    tmp_path, monkeypatch, fast_speed, missing, fastest
+):
+    results = iter([SpeedResult(6000, 0.35, 55 << 30), fast_speed and SpeedResult(fast_speed, 0.44, 64 << 30)])
+    monkeypatch.setattr(speed_check, "call_in_process", lambda *_: next(results))
+    monkeypatch.setattr(speed_check, "missing_compile_dependencies", lambda: missing)
+    context = make_context(tmp_path)
+    context = replace(context, request=replace(context.request, is_small=False, device="cuda"))
+    report = "\n".join(speed_check.check_speed(context))
+    assert "| 6,000 | 35% | 55 of" in report
+    assert f"`configs/llama3.1-{fastest}.toml`" in report
+
+
 def test_gpu_check_time_limits_match_help_and_manual() -> None:
-    assert total_seconds(DEFAULT_CHECKS) == 10 * 60
+    assert total_seconds(DEFAULT_CHECKS) == 12 * 60
     full = f"{math.ceil(total_seconds(ALL_CHECKS) / 60)} minutes"
     manual = (REPOSITORY / "docs/reference/compatibility.md").read_text()
     for text in (manual, (REPOSITORY / "launcher/cli/setup_commands.py").read_text()):
-        assert "at most 10 minutes" in text
+        assert "at most 12 minutes" in text
         assert full in text
     rows = re.findall(r"(?m)^\| `(\w+)` \| (Yes )?\|", manual)
     assert rows == [(check.name, "Yes " * (check in DEFAULT_CHECKS)) for check in ALL_CHECKS]

@@ -1,8 +1,7 @@
-"""Checks that compute a model's steps without a run: memory use, reproducibility and other kinds of parallelism."""
+"""Checks that compute a model's steps without a run: reproducibility and other kinds of parallelism."""
 
 from __future__ import annotations
 
-import importlib
 import os
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -10,54 +9,20 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from launcher.common.compiler import missing_compile_dependencies
 from launcher.node.launch_spec import gpu_env_defaults
 from launcher.tools.gpu_check.check_context import (
     DEBUG_CONFIG,
     DEBUG_MODEL,
     LLAMA_94M,
-    MICRO_BATCHES,
     TINY,
     CheckContext,
     Problem,
 )
-from launcher.tools.gpu_check.rank_pool import IMPORTS_MODULE, RankError, call_in_ranks, use_rank_environment
-from launcher.tools.probe import missing_compile_dependencies
+from launcher.tools.gpu_check.rank_pool import RankError, call_in_ranks
 from launcher.train.extras.gpu_workloads.workload_types import GradientResult, StepResult
 
 DEBUG_CONFIG_FLAG = f"--job.config_file={DEBUG_CONFIG}"
-
-# -- Memory ------------------------------------------------------------------------------
-
-#: Size of the replica group whose first rank is measured.
-SIMULATED_RANKS = 8
-
-
-def check_memory(context: CheckContext) -> Iterator[str]:
-    """Measure whether Llama 3.1 8B fits on eight GPUs of this kind, and its speed. This needs only one GPU."""
-    use_rank_environment(context)
-    os.environ["LOCAL_RANK"] = "0"
-    importlib.import_module(IMPORTS_MODULE)
-    from launcher.train.extras.gpu_workloads.model_steps import measure_memory
-
-    if context.request.is_small:
-        model_flags = [DEBUG_CONFIG_FLAG, *context.trainer_flags(TINY)]
-    else:
-        model_flags = [f"--job.config_file={DEBUG_CONFIG.with_name('llama3.1-8b.toml')}"]
-    batch_flag = f"--training.global_batch_size={SIMULATED_RANKS * MICRO_BATCHES}"
-    flags = [*model_flags, batch_flag, "--checkpoint.no_enable", "--fault_tolerance.no_enable"]
-    result = measure_memory(flags, SIMULATED_RANKS, MICRO_BATCHES)
-    if result is None:
-        yield f"- the 8B model does **NOT** fit on {SIMULATED_RANKS} such GPUs; its config is meant for GPUs with 80 GB"
-        return
-
-    seconds = result.micro_batch_seconds
-    speed = f"a micro-batch takes {seconds:.2f} s, or {result.micro_batch_tokens / seconds:,.0f} tokens/s per GPU"
-    if context.request.is_small:
-        yield f"- a small model: {speed}"
-    else:
-        memory = f"{result.peak_bytes / 2**30:.0f} of {context.machine.gpu_bytes / 2**30:.0f} GiB"
-        yield f"- the 8B model fits on {SIMULATED_RANKS} such GPUs, using {memory}; {speed}"
-
 
 # -- Reproducibility ---------------------------------------------------------------------
 

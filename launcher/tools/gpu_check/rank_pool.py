@@ -1,4 +1,4 @@
-"""Call a function in all ranks of two replica groups, for checks that do not need a run."""
+"""Call a function in one rank, or in all ranks of two replica groups, for checks that do not need a run."""
 
 from __future__ import annotations
 
@@ -100,6 +100,24 @@ def call_in_ranks(
             for process in processes:
                 process.join(seconds)
     return results[:ranks], results[ranks:]
+
+
+def call_in_process(context: CheckContext, function: Callable[[], Result], seconds: float) -> Result:
+    """Call ``function`` on the first GPU in a new process, whose exit frees that GPU, or raise RankError."""
+    timeout = seconds * context.request.patience
+    use_rank_environment(context)
+    with safe_multiprocessing():
+        starter = _process_starter(timeout)
+        receiver, sender = starter.Pipe(duplex=False)
+        process = starter.Process(target=_run_rank, args=(sender, {"LOCAL_RANK": "0"}, function, timeout))
+        process.start()
+        sender.close()
+        try:
+            results: list[Result] = collect_results([receiver], timeout)
+        finally:
+            process.kill()
+            process.join(seconds)
+    return results[0]
 
 
 def collect_results(pipes: Sequence[Connection], seconds: float) -> list[Result]:

@@ -1,12 +1,16 @@
-"""Select the device type, and check that torch supports the driver and the GPU."""
+"""Select the device type, and check that torch can use this node's driver, GPU and compiler."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
 import sys
+from collections.abc import Iterator
 
 import torch
 
+from launcher.common.compiler import missing_compile_dependencies
 from launcher.common.hardware.nvml import DriverError, DriverTimeoutError, query_driver
 from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
 
@@ -76,3 +80,23 @@ def require_supported_gpu(gpu: int) -> None:
             f"error: this build of torch does not support {torch.cuda.get_device_name(gpu)}; install one that does "
             "(docs/getting-started/installation.md, GPUs)"
         )
+
+
+@contextlib.contextmanager
+def explain_missing_compiler(device: str) -> Iterator[None]:
+    """Turn a compilation that failed for lack of a compiler into a `RankExit`.
+
+    A check in advance would reject nodes that need no compiler, because their cache has all kernels.
+    """
+    try:
+        yield
+    except torch._dynamo.exc.TorchDynamoException as error:
+        missing = missing_compile_dependencies(device)
+        if not missing:
+            raise
+        raise RankExit(
+            f"error: torch cannot compile the model, because {socket.gethostname()} lacks {missing}; install the "
+            "compiler and the Python headers on all nodes, load them with a profile's `modules`, or use a config "
+            "without compile.enable",
+            Cause.ENVIRONMENT,
+        ) from error

@@ -76,7 +76,6 @@ int cudaDriverGetVersion(int *version) { return OUTPUT(version, CUDA_VERSION); }
 int cudaRuntimeGetVersion(int *version) { return OUTPUT(version, CUDA_VERSION); }
 int cuCtxGetCurrent(void **context) { return OUTPUT(context, placeholder); }
 int cuDevicePrimaryCtxGetState(int device, int *flags, int *is_active) { return OUTPUT(is_active, 1); }
-int cuDeviceGetAttribute(int *value) { return OUTPUT(value, 0); }
 const char *cudaGetErrorString(void) { return "stub error"; }
 const char *cudaGetErrorName(void) { return "stub error"; }
 

@@ -21,7 +21,7 @@ LLAMA_CONFIG = str(REPOSITORY / "configs" / "llama3.1-8b.toml")
 
 def derive(batch: int = 64, tensor_parallel: int = 1, resumes: bool = False, **options: object) -> DerivedBatchSize:
     config = SimpleNamespace(
-        training=SimpleNamespace(global_batch_size=batch, local_batch_size=1),
+        training=SimpleNamespace(global_batch_size=batch, local_batch_size=1, fit_batch_to_groups=False),
         parallelism=SimpleNamespace(
             tensor_parallel_degree=tensor_parallel, context_parallel_degree=1, pipeline_parallel_degree=1
         ),
@@ -37,6 +37,38 @@ def batch_size_flags(samples: int) -> tuple[str]:
 def test_shipped_batch_sizes_table_matches_shipped_configs() -> None:
     configs = {path.name: tomllib.loads(path.read_text()) for path in (REPOSITORY / "configs").glob("*.toml")}
     assert {name: config["training"]["global_batch_size"] for name, config in configs.items()} == SHIPPED_BATCH_SIZES
+
+
+@pytest.mark.parametrize(
+    ("options", "samples", "schedule"),
+    [
+        ({"replicas": 2}, 64, "elastic"),
+        ({"replicas": 6}, 48, "elastic"),
+        ({"replicas": 6, "batch_schedule": "fixed"}, 48, "fixed"),
+        ({"replicas": 6, "micro_batches_per_group": 0}, 64, "elastic"),
+        ({"replicas": 6, "micro_batches_per_group": 2}, 96, "elastic"),
+        ({"replicas": 6, "flags": ["--training.global_batch_size=128"]}, 128, "elastic"),
+    ],
+)
+def test_copy_of_fast_config_fits_its_elastic_batch_to_the_array_unless_overridden(
+    tmp_path, options, samples, schedule
+):
+    config = tmp_path / "mine.toml"
+    config.write_text((REPOSITORY / "configs" / "llama3.1-8b-fast.toml").read_text())
+    plan = check_training(resolve_settings({"config": str(config), **options}, {}), needs_data=False)
+    assert (plan.samples_per_step, plan.batch_schedule) == (samples, schedule)
+
+
+def test_fast_config_differs_from_the_default_only_in_speed_settings():
+    default, fast = (
+        tomllib.loads(Path(name).read_text())
+        for name in (LLAMA_CONFIG, LLAMA_CONFIG.replace("8b.toml", "8b-fast.toml"))
+    )
+    default["job"]["description"] = fast["job"]["description"]
+    default["compile"]["enable"] = True
+    default["activation_checkpoint"]["mode"] = "none"
+    default["training"] |= {"batch_schedule": "elastic", "fit_batch_to_groups": True}
+    assert fast == default
 
 
 def test_global_batch_size_is_derived_from_micro_batches_per_group_and_data_parallel_ranks() -> None:
