@@ -22,9 +22,10 @@ elif [ "$SLURM_NNODES" -gt 1 ]; then
     MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
     export MASTER_ADDR MASTER_PORT
     # If one node fails, the other gets two more minutes to print its results.
-    tft_has_pyxis_image ||
+    if ! tft_has_pyxis_image; then
         exec srun --quiet --kill-on-bad-exit=0 --wait=120 --cpu-bind=none \
             bash "${TFT_KIT:-.}/slurm/doctor.sbatch" task "$@"
+    fi
 fi
 tft_activate
 if tft_has_pyxis_image; then

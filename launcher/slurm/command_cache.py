@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from subprocess import CompletedProcess
-from typing import Any
+from typing import NamedTuple
 
 from launcher.common.errors import KitError, QueryError
 from launcher.common.files import write_atomic
@@ -30,6 +30,13 @@ CACHE_ROOT = Path("/dev/shm")  # noqa: S108
 LOCK_TIMEOUT_SECONDS = DEFAULT_TIMEOUT + 5.0
 #: How long a permanent error is cached. It must expire because job IDs restart when a cluster is rebuilt.
 PERMANENT_ERROR_TTL_SECONDS = 3600.0
+
+
+class _Result(NamedTuple):
+    returncode: int | None
+    """None after a QueryError, whose message is then in `stderr`."""
+    stdout: str
+    stderr: str
 
 
 class CommandCache:
@@ -71,9 +78,9 @@ class CommandCache:
                     result = self._read_cached(path) or self._run_and_cache(argv, path)
         except OSError:  # The cache is unusable on this machine.
             result = self._run_and_cache(argv)
-        if result[0] is None:
-            raise QueryError(result[2])
-        return CompletedProcess(argv, *result)
+        if result.returncode is None:
+            raise QueryError(result.stderr)
+        return CompletedProcess(argv, result.returncode, result.stdout, result.stderr)
 
     def _ensure_cache_dir(self) -> Path:
         """Create and return this user's private cache directory. Raises OSError if it is unusable."""
@@ -84,37 +91,30 @@ class CommandCache:
             raise PermissionError(f"{folder} belongs to another user")
         return folder
 
-    def _read_cached(self, path: Path) -> list[Any] | None:
+    def _read_cached(self, path: Path) -> _Result | None:
         """Return the result cached in ``path``, or None if it is missing or too old.
 
-        A permanent error is accepted for an hour. Any other accepted result updates `oldest_query_time`.
-
-        A result is ``[exit code, stdout, stderr]``. Unreadable entries are ignored, and so are entries with a future
-        timestamp, because the clock must have been set back.
+        An entry with a future timestamp is ignored, because the clock must have been set back.
         """
         with ignore_errors(OSError, ValueError, TypeError, LookupError):
-            result: list[Any] = json.loads(path.read_bytes())
-            queried_at = result.pop(0)
-            if self._permanent_error in result[2] and 0 <= time.time() - queried_at < PERMANENT_ERROR_TTL_SECONDS:
+            queried_at, *fields = json.loads(path.read_bytes())
+            result = _Result(*fields)
+            if self._permanent_error in result.stderr and 0 <= time.time() - queried_at < PERMANENT_ERROR_TTL_SECONDS:
                 return result
             if self.fresh_since <= queried_at <= time.time():
                 self.oldest_query_time = min(self.oldest_query_time, queried_at)
                 return result
         return None
 
-    def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> list[Any]:
-        """Run the command and return its result, with exit code None for a QueryError, caching it if ``path`` is given.
-
-        The result is ``[exit code, stdout, stderr]``. Failures are cached too. The message of a QueryError becomes the
-        stderr. Also updates `oldest_query_time`.
-        """
+    def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> _Result:
+        """Run the command, and cache its result."""
         queried_at = time.time()
         self.oldest_query_time = min(self.oldest_query_time, queried_at)
         try:
             process = self._run(argv)
-            result = [process.returncode, process.stdout, process.stderr]
+            result = _Result(process.returncode, process.stdout, process.stderr)
         except QueryError as error:
-            result = [None, "", str(error)]
+            result = _Result(None, "", str(error))
         if path is not None:
             with ignore_errors(KitError):  # Other processes then run the command themselves.
                 write_atomic(path, json.dumps([queried_at, *result]), mode=0o600)

@@ -116,7 +116,7 @@ class RankSnapshot:
     """The stacks of all threads, as Python prints them."""
     written: int = 0
     """MiB written by all threads, locally or to other machines. A thread may save while the main thread waits."""
-    works: int = 0
+    busy_polls: int = 0
     """Number of polls at which a command's child processes were busy or its ranks could not be observed.
 
     Only a command's first snapshot holds the count. Child processes may be preparing data, for example.

@@ -48,7 +48,7 @@ class FallbackPolicy:
         """Return the transport that this rank's history allows now."""
         return self.history.choose(fastest, self._safest, self._clock())
 
-    def numbers(self) -> list[int]:
+    def encoded_history(self) -> list[int]:
         """Return the history in the form that a ``network`` event stores."""
         return self.history.to_numbers(self._clock())
 
@@ -115,7 +115,8 @@ class FallbackPolicy:
         merged = global_max(*has_lost_port, *proposal.to_numbers(now))
         _move_groups_with_lost_ports(sum(merged[:groups]), groups, lost_devices)
 
-        # From here on, only the merged numbers may affect the choice. The origin of the times cancels out.
+        # From here on, only the merged numbers may affect the choice.
+        # The times are relative, so clock offsets do not matter.
         self.history = Fallbacks.from_numbers(merged[groups:], now)
         self._has_failed = self._has_failed_heal = False
         chosen = self.history.choose(fastest, self._safest, now)

@@ -41,9 +41,15 @@ def run_or_fail_step(manager: StepManager, work: Callable[[], T]) -> T:
         # The stored error forms a cycle with its frames, which would keep the failed connection's sockets and threads.
         traceback.clear_frames(error.__traceback__)
 
+    raise_if_any_rank_failed(manager)
+    return result
+
+
+def raise_if_any_rank_failed(manager: StepManager) -> None:
+    """Raise `StepFailedError` on every rank if one has an error. All ranks of the group must call this."""
     (any_failed,) = max_over_ranks(manager.errored() is not None)
     if not any_failed:
-        return result
+        return
     if not manager.errored():
         manager.report_error(OtherRankError("another rank could not reach the other replica groups"))
     raise StepFailedError(manager.errored())

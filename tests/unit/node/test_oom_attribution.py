@@ -33,7 +33,7 @@ def test_oom_kill_count_is_read_from_cgroup_v1_and_v2(
 def test_cgroup_oom_count_takes_precedence_over_node_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: int | None, after: int | None, cause: Cause
 ) -> None:
-    monkeypatch.setattr(exit_diagnosis, "oom_kill_count", lambda: 4)
+    monkeypatch.setattr(ranks, "oom_kill_count", lambda: 4)
     monkeypatch.setattr(ranks, "cgroup_oom_kill_count", lambda: after)
     node = SimpleNamespace(
         _initial_oom_kills=3,

@@ -109,7 +109,7 @@ def activity_fingerprint(ranks: Sequence[RankSnapshot]) -> Hashable:
             rank.trouble,
             rank.written,
             rank.main_thread_bytes,
-            rank.works,
+            rank.busy_polls,
             tuple(rank.calls),
             tuple(rank.stack),
         )

@@ -24,9 +24,7 @@ def remove_stale_files(spec: LaunchSpec) -> None:
 
 
 def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:
-    """Delete this host's shared memory from earlier attempts and, on node 0, their empty locks and rendezvous files.
-
-    ``folder`` is the current attempt's ranks directory. Errors are ignored.
+    """Delete the files that killed ranks left behind. ``folder`` is the current attempt's ranks directory.
 
     Only files that the hooks recorded are removed, and locks and shared memory only if their mtime matches the record.
     Locks and rendezvous files may be on a shared file system, which is why only one node removes them.
@@ -40,7 +38,11 @@ def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:
                 path = Path(entry["path"])
                 is_shared_memory = entry["path"].startswith(SHM_PREFIX)
                 is_for_other_node = record.stem != os.uname().nodename if is_shared_memory else node > 0
-                if not is_for_other_node and path.is_file():
-                    is_same_file = abs(path.stat().st_mtime - entry["at"]) < MTIME_TOLERANCE_SECONDS
-                    if entry["meets"] or (is_same_file and (is_shared_memory or not path.stat().st_size)):
-                        path.unlink()
+                if is_for_other_node or not path.is_file():
+                    continue
+                status = path.stat()
+                is_rendezvous_file = entry["meets"]
+                is_lock = status.st_size == 0
+                is_same_file = abs(status.st_mtime - entry["at"]) < MTIME_TOLERANCE_SECONDS
+                if is_rendezvous_file or (is_same_file and (is_shared_memory or is_lock)):
+                    path.unlink()

@@ -111,12 +111,9 @@ def test_end_of_daylight_saving_time_does_not_distort_incidents(
                 stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(t))
                 file.write(f"{stamp}.{int(t % 1 * 1000):03d}{line[23:]}\n")
         [actual], [expected] = status_from_logs(copy)["incidents"], status_from_logs(LIGHTHOUSE_LOG)["incidents"]
-        for name in ("survivor_stall_s", "unknown", "replica"):
-            assert (
-                actual[name] == pytest.approx(expected[name], abs=0.01)
-                if name[0] == "s"
-                else actual[name] == expected[name]
-            )
+        assert actual["survivor_stall_s"] == pytest.approx(expected["survivor_stall_s"], abs=0.01)
+        assert actual["unknown"] == expected["unknown"]
+        assert actual["replica"] == expected["replica"]
         assert actual["first_sign"] < actual["recovered_at"]
     finally:
         monkeypatch.undo()

@@ -229,7 +229,7 @@ def test_node_watcher_reports_stack_of_remote_rank_and_delivers_sigterm(
 
 def test_remote_ranks_without_node_watcher_count_as_active_in_stall_detection(folder: Path) -> None:
     command = command_in(folder)
-    assert [command.inspect_ranks()[0].works for _ in range(2)] == [1, 2]
+    assert [command.inspect_ranks()[0].busy_polls for _ in range(2)] == [1, 2]
 
 
 def test_ranks_are_reported_as_unresponsive_if_their_node_watcher_does_not_respond(

@@ -142,7 +142,7 @@ def test_stall_detector_reports_stall_once_and_then_restarts_unless_timeout_is_z
         lambda count: replace(HUNG_RANK, stack=[StackFrame(file="train.py", line=count, function="validate")]),
         lambda count: replace(HUNG_RANK, calls=[CollectiveCall("0", count, "all_reduce")]),
         lambda count: replace(HUNG_RANK, written=count),
-        lambda count: replace(HUNG_RANK, works=count),
+        lambda count: replace(HUNG_RANK, busy_polls=count),
     ],
     ids=["line", "collective", "bytes written", "child processes"],
 )
