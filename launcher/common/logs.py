@@ -19,7 +19,7 @@ from types import TracebackType
 from launcher.common.redaction import redact_secrets
 
 DEBUG_VARIABLE = "TFT_DEBUG"
-DEBUG_LINE_PATTERN = re.compile(r"(?m)^\[.{19}\] debug: .*")
+DEBUG_LINE_PATTERN = re.compile(r"(?m)^\[.{19}\] debug: .*\n?")
 #: The programs whose first positional argument starts a user's command, which may contain secrets.
 JOB_STARTERS = ("sbatch", "srun")
 
@@ -71,5 +71,6 @@ class ignore_errors(contextlib.suppress):  # noqa: N801
         is_ignored = super().__exit__(kind, error, traceback)
         if is_ignored and traceback is not None:
             file = os.path.basename(traceback.tb_frame.f_code.co_filename)
-            logger.debug("debug: ignored %s at %s:%d: %s", type(error).__name__, file, traceback.tb_lineno, error)
+            message = " ".join(str(error).splitlines())  # `DEBUG_LINE_PATTERN` must match all of it.
+            logger.debug("debug: ignored %s at %s:%d: %s", type(error).__name__, file, traceback.tb_lineno, message)
         return is_ignored

@@ -11,6 +11,7 @@ from typing import Any
 
 from launcher.common.events.event_types import GpuEvent, RecordEvent, XidEvent
 from launcher.common.hardware.xids import CLEANUP_XID
+from launcher.common.logs import ignore_errors
 from launcher.common.system import background_thread, wait_until
 
 #: Interval between GPU samples.
@@ -94,7 +95,7 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str | None:
     If ``needs_memory`` is true, at least half of the GPU's memory must be free. It waits up to
     `MEMORY_RELEASE_TIMEOUT_SECONDS` for the memory to be freed. A GPU in MIG mode is not checked.
     """
-    with contextlib.suppress(nvml.NVMLError):  # older GPUs do not support MIG
+    with ignore_errors(nvml.NVMLError):  # older GPUs do not support MIG
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))
         if is_sliced:  # further queries require administrator rights
             return None
@@ -113,12 +114,12 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str | None:
         total = memory.total / 2**30
         return f"GPU {index} has {free:.0f} of {total:.0f} GiB free: another process is using it"
 
-    with contextlib.suppress(nvml.NVMLError):  # older drivers lack this field
+    with ignore_errors(nvml.NVMLError):  # older drivers lack this field
         (action,) = nvml.nvmlDeviceGetFieldValues(device, [RECOVERY_ACTION_FIELD])
         if not action.nvmlReturn and action.value.uiVal in RECOVERY_ACTIONS:
             return f"GPU {index} needs {RECOVERY_ACTIONS[action.value.uiVal]}, according to its driver"
 
-    with contextlib.suppress(nvml.NVMLError):  # older GPUs do not remap rows
+    with ignore_errors(nvml.NVMLError):  # older GPUs do not remap rows
         # Rows with a pending remap are harmless, because the driver no longer uses them.
         _, _, _, failed = nvml.nvmlDeviceGetRemappedRows(device)
         if failed:
@@ -131,7 +132,7 @@ def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
 
     Any NVML error silently ends the iteration.
     """
-    with contextlib.suppress(nvml.NVMLError):  # raised after the GPU's last link
+    with ignore_errors(nvml.NVMLError):  # raised after the GPU's last link
         for link in range(nvml.NVML_NVLINK_MAX_LINKS):
             yield nvml.nvmlDeviceGetNvLinkState(nvml.nvmlDeviceGetHandleByIndex(index), link)
 
@@ -159,7 +160,7 @@ def _sample_loop(record: RecordEvent, stop: threading.Event) -> None:
     """
     import pynvml as nvml
 
-    with contextlib.suppress(nvml.NVMLError):  # the health check reports NVML failures
+    with ignore_errors(nvml.NVMLError):  # the health check reports NVML failures
         nvml.nvmlInit()
         devices = {index: nvml.nvmlDeviceGetHandleByIndex(index) for index in visible_gpus(nvml)}
         errors = {index: _register_xid_events(nvml, device) for index, device in devices.items()}
@@ -183,14 +184,14 @@ def _register_xid_events(nvml: Any, device: Any) -> Any:
 
 def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: RecordEvent) -> None:
     """Record a ``gpu`` event with the GPU's throttling reasons, or nothing if NVML cannot report them."""
-    with contextlib.suppress(nvml.NVMLError):  # not supported by every GPU and driver
+    with ignore_errors(nvml.NVMLError):  # not supported by every GPU and driver
         reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
         record(GpuEvent(gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit]))
 
 
 def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: RecordEvent) -> None:
     """Drain the GPU's pending Xid errors, and record an ``xid`` event for each one except `CLEANUP_XID`."""
-    with contextlib.suppress(nvml.NVMLError):  # raised when no events are left
+    with ignore_errors(nvml.NVMLError):  # raised when no events are left
         while True:
             error = int(nvml.nvmlEventSetWait_v2(errors, 0).eventData)
             if error != CLEANUP_XID:

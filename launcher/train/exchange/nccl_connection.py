@@ -19,6 +19,7 @@ from torch.distributed import AllreduceOptions, ProcessGroup, Work
 from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.futures import context_timeout
 
+from launcher.common.logs import ignore_errors
 from launcher.common.system import wait_until
 from launcher.train.exchange.rendezvous import POLL_INTERVAL_SECONDS, AbandonableCall, inet_sockets, open_sockets
 
@@ -152,7 +153,7 @@ def shut_down_new_sockets(earlier_sockets: Container[str], until: threading.Even
     deadline = time.monotonic() + CLEANUP_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         for copy in inet_sockets(excluded=earlier_sockets):
-            with contextlib.suppress(OSError):  # The socket is not connected.
+            with ignore_errors(OSError):  # The socket is not connected.
                 copy.shutdown(socket.SHUT_RDWR)
         if until.wait(POLL_INTERVAL_SECONDS):
             return

@@ -11,7 +11,6 @@ training thread can abandon. ``test_rendezvous.py`` checks these invariants:
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 import threading
@@ -23,6 +22,7 @@ from typing import Generic, TypeVar
 from torch.distributed import Store
 from torchft.process_group import create_store_client
 
+from launcher.common.logs import ignore_errors
 from launcher.common.network import enable_keepalive
 from launcher.train.exchange.peer_watch import PEER_TIMEOUT_SECONDS
 
@@ -86,7 +86,7 @@ def connect_store(store_addr: str, timeout: timedelta) -> Store:
     store = create_store_client(store_addr, timeout)
     _, port = split_store_address(store_addr)
     for copy in inet_sockets(excluded=earlier):
-        with contextlib.suppress(OSError):  # The socket is not connected.
+        with ignore_errors(OSError):  # The socket is not connected.
             if copy.getpeername()[1] == port:
                 enable_keepalive(copy, PEER_TIMEOUT_SECONDS)
     return store
@@ -122,16 +122,16 @@ def open_sockets() -> dict[str, int]:
     """Return this process's socket descriptors, keyed by their kernel names (``socket:[inode]``)."""
     by_name = {}
     for fd in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # closed in the meantime
+        with ignore_errors(OSError):  # closed in the meantime
             by_name[os.readlink(f"/proc/self/fd/{fd}")] = int(fd)
     return {name: fd for name, fd in by_name.items() if name.startswith("socket:")}
 
 
 def dup_inet_socket(fd: int) -> socket.socket | None:
     """Duplicate the socket ``fd``, or return None if it is closed or is not an IP socket."""
-    with contextlib.suppress(OSError):  # another thread closed it in the meantime
+    with ignore_errors(OSError):  # another thread closed it in the meantime
         duplicate = os.dup(fd)
-        with contextlib.suppress(OSError):  # the number was reused for a file
+        with ignore_errors(OSError):  # the number was reused for a file
             copy = socket.socket(fileno=duplicate)
             if copy.family in (socket.AF_INET, socket.AF_INET6):
                 return copy

@@ -5,13 +5,13 @@ Linux maintains both counters anyway, so measuring them does not slow training.
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
+from launcher.common.logs import ignore_errors
 from launcher.train.exchange.rendezvous import dup_inet_socket, open_sockets
 
 #: Contains the nanoseconds that the main thread has spent running and waiting for a CPU.
@@ -80,7 +80,7 @@ class NodeLoad:
 
 def cpu_wait_seconds() -> float:
     """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unavailable."""
-    with contextlib.suppress(OSError, IndexError, ValueError):  # The kernel does not track it.
+    with ignore_errors(OSError, IndexError, ValueError):  # The kernel does not track it.
         return int(SCHEDSTAT_PATH.read_text().split()[1]) / 1e9
     return 0.0
 
@@ -88,7 +88,7 @@ def cpu_wait_seconds() -> float:
 def tcp_send_stats() -> Iterator[tuple[tuple[Any, Any], TcpSendStats]]:
     """Yield the address pair and send statistics of each TCP connection from this process to another node."""
     for copy in filter(None, map(dup_inet_socket, open_sockets().values())):
-        with copy, contextlib.suppress(OSError, struct.error):  # Not a connected TCP socket.
+        with copy, ignore_errors(OSError, struct.error):  # Not a connected TCP socket.
             info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
             local, peer = copy.getsockname(), copy.getpeername()
             acked, busy, rwnd_limited = (

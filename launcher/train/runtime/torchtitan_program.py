@@ -5,11 +5,12 @@ This module runs in the user's environment. It imports neither torch nor torchti
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
 from dataclasses import dataclass
 from typing import Any
+
+from launcher.common.logs import ignore_errors
 
 #: Files that contain the training loop, in torchtitan 0.2.2 and 0.4.
 TRAINER_FILES = ("torchtitan/experiments/ft/train.py", "torchtitan/experiments/torchft/trainer.py")
@@ -53,7 +54,7 @@ def find_running_trainer() -> RunningTrainer | None:
     if frame is None:
         return None
     trainer: Any = frame.f_locals.get("self")
-    with contextlib.suppress(AttributeError):
+    with ignore_errors(AttributeError):
         if engine := getattr(trainer, "engine", None):
             return RunningTrainer(engine.num_completed_steps, trainer.config.fault_tolerance, engine.model_parts)
         # torchtitan 0.2.2 increments its counter before the step.

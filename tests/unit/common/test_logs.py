@@ -5,6 +5,8 @@ import re
 import subprocess
 import sys
 
+from launcher.node.exit_diagnosis import read_last_error
+
 PROGRAM = """
 import logging
 from launcher.common.errors import KitError
@@ -22,10 +24,10 @@ with ignore_errors(KitError):
 """
 
 
-def run_program(tmp_path, **env):
+def run_program(tmp_path, program=PROGRAM, **env):
     env = {**os.environ, "PATH": str(tmp_path), "WANDB_API_KEY": "hunter2", **env}
     return subprocess.run(
-        [sys.executable, "-c", PROGRAM], env=env, capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", program], env=env, capture_output=True, text=True, timeout=60, check=True
     )
 
 
@@ -42,3 +44,22 @@ def test_debug_level_shows_commands_and_ignored_errors_without_secrets(tmp_path)
     assert "running sbatch --parsable --comment=… job.sh\n" in result.stderr
     assert "ignored MissingProgramError" in result.stderr
     assert not re.search("hunter2|swordfish", result.stderr)
+
+
+def test_errors_that_ranks_and_nodes_ignore_are_shown_but_not_blamed_for_an_exit(tmp_path):
+    (tmp_path / "broken.py").write_text("raise ValueError('first\\nRuntimeError: second')")
+    program = f"""
+import sys
+sys.path.append({str(tmp_path)!r})
+print("the real cause", file=sys.stderr)
+import launcher.train.preload
+from launcher.node.hangs.rank_stacks import bytes_written
+bytes_written(0)
+"""
+    output = run_program(
+        tmp_path, program, TFT_DEBUG="1", TFT_PRELOAD='["broken"]', TFT_NODE_ADDRESS="127.0.0.1"
+    ).stderr
+    assert "ignored ValueError at preload.py" in output
+    assert "ignored FileNotFoundError at rank_stacks.py" in output
+    (tmp_path / "0.log").write_text(output)
+    assert read_last_error(tmp_path / "0.log") == "the real cause"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import threading
 import time
@@ -12,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL, reconfigure_with_store
 
+from launcher.common.logs import ignore_errors
 from launcher.common.protocol.torchft_adapter import Place
 from launcher.data.step_layout import plan_layout
 from launcher.train.exchange import nccl
@@ -129,7 +129,7 @@ class StressRank:
         """
         final_layer = self._computed_layers + len(self.totals)
         has_failed = True
-        with contextlib.suppress(Exception):  # The abort surfaces as any of torch's errors.
+        with ignore_errors(Exception):  # The abort surfaces as any of torch's errors.
             self._exchange()
             has_failed = False
         while self._computed_layers < final_layer:
