@@ -90,3 +90,9 @@ def test_unmatched_quote_in_sbatch_directive_is_a_usage_error() -> None:
 def test_job_array_is_rejected_if_script_runs_on_each_node() -> None:
     with pytest.raises(UsageError, match="requests a job array"):
         per_node_settings("#!/bin/bash\n#SBATCH -N 2 -a 0-3\ntorchrun --nnodes 2 a.py\n", ())
+
+
+def test_default_directives_quote_values_with_spaces():
+    settings = resolve_settings({"sbatch_flags": "--comment='a b'"}, {})
+    script = wrap_job_script(["bash", "my job.sh"], "true\n", settings, ())
+    assert "#SBATCH '--job-name=my job.sh'\n#SBATCH '--comment=a b'\n" in script
