@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support.workspace import Workspace
@@ -14,3 +16,25 @@ def test_stress_tests_abort_and_reconnect_real_nccl(shell: Workspace, checks: st
     output = shell.sh("python", "-m", "launcher", "gpu-check", *options, timeout=900)
     print(output)
     assert output.count("After 3 aborts") >= stress_tests
+
+
+#: Every process of the check imports this module. cuDNN has no stub.
+WITHOUT_CUDNN = """
+import pynvml
+import torch
+torch._C._set_sdp_use_cudnn(False)
+torch._C._set_sdp_use_cudnn = lambda enabled: None
+"""
+
+
+@pytest.mark.timeout(1800)
+def test_speed_check_compiles_the_full_model_and_reports_both_configs(lone_shell, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_CUDNN)
+    shell = lone_shell.with_env({"PYTHONPATH": f"{tmp_path}:{lone_shell.env['PYTHONPATH']}"})
+    output = shell.sh(
+        "python", "-m", "launcher", "gpu-check", "--cluster=local", "--patience=4", "--only=memory", timeout=1500
+    )
+    print(output)
+    default, fast = map(int, re.findall(r"toml \| [\d,]+ \| \d+% \| (\d+) of", output))
+    assert 50 < default < fast < 76
+    assert "the fastest config that fits" in output

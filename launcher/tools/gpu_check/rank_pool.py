@@ -33,8 +33,9 @@ class RankError(Exception):
 
     @property
     def summary(self) -> str:
-        """The last line of the traceback."""
-        return str(self).strip().rpartition("\n")[2][:SUMMARY_CHARS]
+        """The last line of the traceback, without the hint that torch appends to a compiler's error."""
+        text = str(self).rsplit("\nSet TORCHDYNAMO_VERBOSE", 1)[0]
+        return text.strip().rpartition("\n")[2][:SUMMARY_CHARS]
 
 
 def use_rank_environment(context: CheckContext) -> None:

@@ -73,6 +73,7 @@ int cudaGetDevice(int *device) { return OUTPUT(device, current_device); }
 int cudaSetDevice(int device) { return OUTPUT(&current_device, device); }
 int cudaGetDeviceProperties(struct cudaDeviceProp *properties) { return OUTPUT(properties, H100); }
 int cudaDriverGetVersion(int *version) { return OUTPUT(version, CUDA_VERSION); }
+int cuDriverGetVersion(int *version) { return OUTPUT(version, CUDA_VERSION); }
 int cudaRuntimeGetVersion(int *version) { return OUTPUT(version, CUDA_VERSION); }
 int cuCtxGetCurrent(void **context) { return OUTPUT(context, placeholder); }
 int cuDevicePrimaryCtxGetState(int device, int *flags, int *is_active) { return OUTPUT(is_active, 1); }
