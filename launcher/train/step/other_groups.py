@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 from launcher.common.events import read_events
 from launcher.common.events.event_types import BusyEvent, CommitEvent, ExitEvent, LaunchEvent, ProgressEvent
 from launcher.common.files import read_last_bytes
+from launcher.common.logs import ignore_errors
 from launcher.common.protocol.hang_timeouts import DATA_RETRY, GROUP_START_TIMEOUT_SECONDS
 from launcher.run.directory import RunDir
 from launcher.train.quorum.collectives import max_over_ranks
@@ -54,7 +54,7 @@ def _training_groups(recorder: Recorder) -> dict[int, float]:
         return {}
     run = RunDir(Path(recorder.path).parent)
     groups = {}
-    with contextlib.suppress(OSError):  # Without the run directory, there is no evidence against this node.
+    with ignore_errors(OSError):  # Without the run directory, there is no evidence against this node.
         for replica in set(run.replicas_with_logs()) - {recorder.replica}:
             if t := _latest_step_time(run.events(replica)):
                 groups[replica] = t
