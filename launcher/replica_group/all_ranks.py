@@ -65,7 +65,7 @@ def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure]
     likeliest root cause comes first. Unless a rank was killed, the other nodes get up to
     `FAILURE_REPORT_TIMEOUT_SECONDS` more to report their failures.
     """
-    results = [handle.failures(seconds) for handle in handles]
+    results = [handle.poll(seconds) for handle in handles]
     is_running = None in results
     failures = _merge_failures(results)
     if not failures:
@@ -75,11 +75,11 @@ def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure]
     if is_running and not was_rank_killed:
         # The earliest failure is the root cause, and its node may not have reported it yet.
         wait_until(
-            lambda: all(handle.failures() is not None for handle in handles),
+            lambda: all(handle.poll() is not None for handle in handles),
             FAILURE_REPORT_TIMEOUT_SECONDS,
             POLL_INTERVAL_SECONDS,
         )
-        failures = _merge_failures([handle.failures() for handle in handles])
+        failures = _merge_failures([handle.poll() for handle in handles])
         if not failures:  # A suspended rank has resumed.
             return None
     return sort_root_cause_first(failures)

@@ -55,14 +55,14 @@ def train_with_kills(folder: Path) -> None:
         survivors = [start(folder, address, GROUPS, number) for number in range(GROUPS) if number != VICTIM]
         for attempt, point in enumerate(KILL_POINTS, 1):
             victim = start(folder, address, GROUPS, VICTIM, attempt, point)
-            assert wait_until(victim.failures, TIMEOUT_SECONDS), f"no rank was killed {point}"
-            assert "SIGKILL" in {failure.ending.error for failure in victim.failures() or []}, point
+            assert wait_until(victim.poll, TIMEOUT_SECONDS), f"no rank was killed {point}"
+            assert "SIGKILL" in {failure.ending.error for failure in victim.poll() or []}, point
             stop(victim)
 
         victim = start(folder, address, GROUPS, VICTIM, len(KILL_POINTS) + 1)
         target = latest_step(folder, 0) + 3
         assert wait_until(lambda: latest_step(folder, VICTIM) >= target, TIMEOUT_SECONDS), "the victim did not rejoin"
-        assert [group.failures() for group in survivors] == [None, None]
+        assert [group.poll() for group in survivors] == [None, None]
         stop(victim, *survivors)
 
 

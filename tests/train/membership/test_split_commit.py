@@ -53,7 +53,7 @@ def train_with_split(folder: Path) -> None:
         assert wait_until(lambda: latest_step(folder, 0) >= SPLIT_STEP + 3, TIMEOUT_SECONDS), "group 0 did not rejoin"
         heals = [event for event in read_events((folder / "0.jsonl").read_bytes()) if event.kind == "heal"]
         assert [event.get("step") for event in heals] == [SPLIT_STEP] * RANKS
-        assert [group.failures() for group in (odd, *others)] == [None] * GROUPS
+        assert [group.poll() for group in (odd, *others)] == [None] * GROUPS
         stop(odd, *others)
 
 

@@ -52,8 +52,8 @@ def train(folder: Path, leave_steps: tuple[int, ...]) -> None:
         for number, step in enumerate(leave_steps):
             env = {"LEAVE_STEP": str(step)}
             groups.append(start_group(folder, address, len(leave_steps), number, 1, flags=flags, env=env))
-        assert wait_until(lambda: all(group.failures() is not None for group in groups), 2 * TIMEOUT_SECONDS)
-        assert not any(group.failures() for group in groups)
+        assert wait_until(lambda: all(group.poll() is not None for group in groups), 2 * TIMEOUT_SECONDS)
+        assert not any(group.poll() for group in groups)
         stop(*groups)
 
 

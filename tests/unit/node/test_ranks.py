@@ -48,7 +48,7 @@ def test_ranks_restart_after_the_socket_directory_is_emptied_and_despite_a_long_
         for attempt in range(2):
             node_ranks = ranks.Ranks(spec)
             node_ranks.fork()
-            assert node_ranks.failures(30) == []
+            assert node_ranks.poll(30) == []
             shutil.rmtree(shm)
             os.mkdir(shm)
             node_ranks.wait()
@@ -177,13 +177,13 @@ def test_suspended_rank_counts_as_failed_only_if_stopped_in_consecutive_polls(tm
         node_ranks = Ranks(spec)
         node_ranks._processes = [SimpleNamespace(pid=process.pid, exitcode=None, sentinel=silent)]  # type: ignore[list-item]
         for number in (signal.SIGSTOP, signal.SIGCONT, signal.SIGSTOP):
-            assert [node_ranks.failures() for _ in range(ranks.MAX_STOPPED_POLLS - 1)] == [None] * (
+            assert [node_ranks.poll() for _ in range(ranks.MAX_STOPPED_POLLS - 1)] == [None] * (
                 ranks.MAX_STOPPED_POLLS - 1
             )
             process.send_signal(number)
             wait_for_signal_effect(process.pid, number)
 
-        polls = [node_ranks.failures() for _ in range(ranks.MAX_STOPPED_POLLS)]
+        polls = [node_ranks.poll() for _ in range(ranks.MAX_STOPPED_POLLS)]
         process.kill()
 
     assert polls[:-1] == [None] * (ranks.MAX_STOPPED_POLLS - 1)

@@ -69,7 +69,7 @@ class FakeRanks:
         self.lighthouse = lighthouse
         self.requests: list[str] = []
 
-    def failures(self, seconds: float = 0.0) -> list[Failure] | None:
+    def poll(self, seconds: float = 0.0) -> list[Failure] | None:
         failures = self._poll(self)
         if failures is None:
             time.sleep(seconds)  # Otherwise the thread that polls the mailbox would be starved.

@@ -37,7 +37,7 @@ class Ranks:
     def monotonic(self) -> float:
         return self.now
 
-    def failures(self, seconds: float = 0.0) -> list[Failure] | None:
+    def poll(self, seconds: float = 0.0) -> list[Failure] | None:
         if self._has_left:
             return []
         if self.now < 0:
