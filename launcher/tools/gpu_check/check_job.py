@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import secrets
 import shutil
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -16,14 +14,15 @@ from pydantic import TypeAdapter
 from launcher.common import project_paths
 from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import exists_in_listing
-from launcher.common.system import Echo, signals_ignored, stop_on_signals, wait_until
-from launcher.config.sbatch_inputs import to_sbatch_flags, to_task_env
+from launcher.common.system import Echo, stop_on_signals
+from launcher.config.sbatch_inputs import to_task_env
 from launcher.config.setting_layers import without_job_variables
 from launcher.config.settings import Settings
 from launcher.jobs import cluster, local, submit
 from launcher.node import image
 from launcher.preflight.unused_settings import slurm_option_warnings
 from launcher.slurm.commands import Slurm
+from launcher.tools.diagnostic_job import DiagnosticJob, flags_for_nodes
 from launcher.tools.gpu_check import suite
 from launcher.tools.gpu_check.catalog import select_checks
 from launcher.tools.gpu_check.check_context import CheckRequest
@@ -31,13 +30,6 @@ from launcher.tools.gpu_check.check_context import CheckRequest
 JOB_SCRIPT = "slurm/gpu-check.sbatch"
 #: Time for the job script to load modules and start Python, in addition to the time limit of the checks.
 JOB_STARTUP_SECONDS = 120.0
-#: Timeout for a finished job's output to become visible on a network file system.
-OUTPUT_TIMEOUT_SECONDS = 70.0
-#: Intervals for reading the job's output and for querying Slurm.
-OUTPUT_POLL_SECONDS = 0.5
-SLURM_POLL_SECONDS = 5.0
-#: sbatch flags of a run that do not apply to this job. Its ``--signal`` would terminate this short job immediately.
-RUN_ONLY_FLAGS = ("--array", "--signal", "--dependency", "--job-name", "--nodes", "--no-kill", "--time=")
 #: The range of ``--patience``, which keeps all timeouts within what torch and Slurm accept.
 MIN_PATIENCE = 0.01
 MAX_PATIENCE = 1000.0
@@ -80,8 +72,8 @@ def run_gpu_check(request: CheckRequest, settings: Settings, where: str, wait: f
 def job_flags(request: CheckRequest, settings: Settings) -> list[str]:
     """Return the sbatch flags of a replica group, but for one node and with the time limit of the checks."""
     startup = image.LOAD_TIMEOUT_SECONDS if image.uses_pyxis(settings.container) else JOB_STARTUP_SECONDS
-    flags = [flag for flag in to_sbatch_flags(settings) if not flag.startswith(RUN_ONLY_FLAGS)]
-    return [*flags, "--nodes=1", "--no-requeue", f"--time={math.ceil((request.seconds + startup) / 60)}"]
+    flags = [flag for flag in flags_for_nodes(settings, 1) if not flag.startswith(("--no-kill", "--time="))]
+    return [*flags, "--no-requeue", f"--time={math.ceil((request.seconds + startup) / 60)}"]
 
 
 def _run_as_job(request: CheckRequest, settings: Settings, env: Mapping[str, str], wait: float, echo: Echo) -> int:
@@ -96,22 +88,17 @@ def _run_as_job(request: CheckRequest, settings: Settings, env: Mapping[str, str
         raise QueryError(f"{error}\nto check this machine's GPUs without Slurm, add --cluster local") from error
     image.check_pyxis_settings(settings)
     folder = submit.create_outputs_dir(settings).gpu_check
-    folder.mkdir(exist_ok=True)
 
     name = f"tft-gpu-check-{secrets.token_hex(4)}"
     output = folder / f"{name}.out"
-    flags = [*job_flags(request, settings), f"--job-name={name}", f"--output={output}", f"--error={output}"]
+    job = DiagnosticJob(slurm, name, output)
     request_json = TypeAdapter(CheckRequest).dump_json(request).decode()
     try:
         with stop_on_signals():
-            with submit.explain_sbatch_errors():
-                job_id = slurm.submit(flags, str(project_paths.find_file(JOB_SCRIPT)), [request_json])
-            echo(f"job {job_id} runs the GPU check on one node; press Ctrl-C to cancel it")
-            cluster.wait_and_check_pending_reasons(slurm, job_id, echo)
-            return _follow_job(slurm, job_id, JobOutput(output, echo), wait, request.seconds)
+            job.submit(job_flags(request, settings), JOB_SCRIPT, [request_json], echo)
+            return _follow_job(job, JobOutput(output, echo), wait, request.seconds)
     except (KeyboardInterrupt, KitError):
-        with signals_ignored(), contextlib.suppress(KitError):
-            slurm.cancel_by_name(name)  # The job ID is unknown if sbatch's response was lost.
+        job.cancel()
         raise
 
 
@@ -137,36 +124,17 @@ class JobOutput:
         return self.exit_code is not None
 
 
-def _follow_job(slurm: Slurm, job_id: int, output: JobOutput, wait: float, run_seconds: float) -> int:
-    """Print the job's output and return its exit code, or raise KitError if it ends without one.
-
-    If the job is still pending after ``wait`` seconds, or Slurm stays unreachable, the job is left alone and the exit
-    code is that of QueryError.
-    """
-    start = last_response = time.monotonic()
-    while not wait_until(output.poll, SLURM_POLL_SECONDS, OUTPUT_POLL_SECONDS):
-        try:
-            job = next(iter(slurm.jobs(job_id)), None)
-        except QueryError as error:
-            if time.monotonic() - last_response < wait + run_seconds:
-                continue
-            output.echo(f"the state of job {job_id} is unknown ({error}); its output goes to {output.path}")
-            return QueryError.exit_code
-        last_response = time.monotonic()
-        if job is None or not job.is_active:
-            wait_until(output.poll, OUTPUT_TIMEOUT_SECONDS, OUTPUT_POLL_SECONDS)
-            break
-        if job.state == "PENDING" and last_response - start > wait:
-            output.echo(
-                f"job {job_id} did not start within {wait:g} s ({job.reason}), and stays in the queue. Its output goes "
-                f"to {output.path}. To cancel it, run `scancel {job_id}`"
-            )
-            return QueryError.exit_code
-
-    if output.exit_code is not None:
-        return output.exit_code
-    if not exists_in_listing(output.path):
-        raise KitError(
-            f"job {job_id} ended, but {output.path} did not appear: put `outputs` on a file system that all nodes share"
+def _follow_job(job: DiagnosticJob, output: JobOutput, wait: float, run_seconds: float) -> int:
+    """Print the job's output and return its exit code. A job that may still run is not cancelled."""
+    try:
+        job.wait(wait, outage_seconds=wait + run_seconds, poll=output.poll)
+    except QueryError as error:
+        output.echo(str(error))
+        output.echo(
+            f"the job stays in the queue, and writes to {output.path}. To cancel it, run `scancel {job.job_id}`"
         )
-    raise KitError(f"job {job_id} ended before the checks were complete: see its output above")
+        return QueryError.exit_code
+    job.wait_for_output(output.poll)
+    if output.exit_code is None:
+        raise KitError(f"job {job.job_id} ended before the checks were complete: see its output above")
+    return output.exit_code

@@ -14,7 +14,7 @@ import pytest
 from launcher.config.setting_layers import resolve_settings
 from launcher.config.settings import Settings
 from launcher.lighthouse.client import connection_problem, parse_url
-from launcher.tools import doctor, probe, probe_job
+from launcher.tools import diagnostic_job, doctor, probe, probe_job
 from launcher.tools.check_result import FAILED, OK, UNKNOWN, WAIT, WARNING
 from tests.support.doctor_cluster import ENDED, MEASURED, NODE, PENDING, TRAINING, FakeCluster, probe_output, run_checks
 from tests.support.paths import REPOSITORY
@@ -205,7 +205,7 @@ def test_doctor_job_disables_kill_on_bad_exit(tmp_path: Path) -> None:
 def test_doctor_advises_shared_file_system_if_the_output_of_its_job_does_not_appear(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe_job, "OUTPUT_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(diagnostic_job, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = run_checks(settings, FakeCluster(None))["a node"]
     assert finding.status == FAILED
     assert "the output from worker-0 did not appear in" in finding.message
@@ -215,7 +215,7 @@ def test_doctor_advises_shared_file_system_if_the_output_of_its_job_does_not_app
 def test_doctor_reports_lost_node_instead_of_missing_output_if_its_job_ends_in_node_fail(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe_job, "OUTPUT_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(diagnostic_job, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = run_checks(settings, FakeCluster(None, ENDED.replace("COMPLETED", "NODE_FAIL")))["a node"]
     assert finding.status == FAILED
     assert finding.message.startswith("worker-0 was lost or did not start (NODE_FAIL)")
