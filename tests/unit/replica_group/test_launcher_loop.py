@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -819,3 +820,23 @@ def test_group_of_cancelled_run_exits_without_requeue_or_restart(
     assert run_launcher(exits_on_shutdown) == 0
     assert not fake_run.calls, "the group must not be requeued"
     assert run_launcher() == 0, "a new launcher must not start any ranks"
+
+
+def test_removed_group_confirms_that_its_ranks_left_and_then_waits_for_scancel(run_launcher, run):
+    observed = []
+
+    def remove_group():
+        observed.append(mailbox.query_groups(run, {"do": "leave"}, [1], 10))
+        observed.append(group_events(run))
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    scale = threading.Thread(target=remove_group)
+
+    def trains(ranks):
+        if scale.ident is None:
+            scale.start()
+        return [] if "leave" in ranks.requests else None
+
+    assert run_launcher(trains) == 128 + signal.SIGTERM
+    scale.join()
+    assert observed == [{1: True}, []]
