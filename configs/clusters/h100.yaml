@@ -8,7 +8,7 @@ time_limit: 1-00:00:00    # per Slurm allocation of a replica group; the run con
 # gpu_type: h100          # if your Slurm rejects jobs without a GPU type
 
 # Replica groups exchange gradients at every step, so set this to the fastest network that all nodes share. To list the
-# interfaces, run `srun --nodes=1 ip -brief address`. By default, TCP uses the network of the node's host name.
+# interfaces, see docs/guides/network.md. By default, TCP uses the network of the node's host name.
 # interface: ib0
 # environment: /shared/me/env     # default: .env, or the environment in which you run `submit`
 # lighthouse_host: 10.0.0.5       # if the nodes cannot reach this machine by its host name
