@@ -35,13 +35,13 @@ identity.token_files = on_mount(identity.token_files)
 """
 
 
-def start_run(cluster, fault=""):
+def start_run(cluster, fault="", flags=""):
     (cluster.directory / "outputs" / "faulty_mount.py").write_text(FAULTY_MOUNT)
     cluster.run(f"cp -r outputs/assets/debug {DATA} && launcher lighthouse up --detach")
     job = cluster.run(
         f"FAULT={fault} TFT_MIN_STEP_SECONDS=0.5 sbatch --parsable --array=0-1 {JOB_SCRIPT} --training.steps=5000 "
         f"--training.dataset_path={DATA} --experimental.custom_import=outputs.faulty_mount "
-        "--fault_tolerance.process_group_timeout_ms=15000"
+        f"--fault_tolerance.process_group_timeout_ms=15000 {flags}"
     )
     run = cluster.outputs.run_for_array(int(job))
     eventually(lambda: min(steps(run, 0), steps(run, 1)) > 5, 300, "both groups train")
@@ -72,6 +72,17 @@ def test_group_leaves_node_that_has_lost_the_dataset(start_cluster, fault, nodes
 
     eventually(lambda: steps(run, 1) > step + 3, 180, "the group trains again")
     assert (events(run, 1, "launch")[-1].host == node) == (nodes == 2)
+    assert not events(run, 0, "exit")
+
+
+def test_diloco_group_leaves_node_that_has_lost_the_dataset(start_cluster):
+    cluster = start_cluster(3, trainer=True, accounting=False)
+    run = start_run(cluster, "missing", "--method diloco --fault_tolerance.sync_steps=4")
+    cluster.root(f"mount -t tmpfs none {DATA}", on=events(run, 1, "launch")[-1].host)
+    syncs = steps(run, 0)
+
+    eventually(lambda: steps(run, 1) > syncs + 3, 240, "the group trains again")
+    assert events(run, 1, "exit")[0].cause == "UNFIT_NODE"
     assert not events(run, 0, "exit")
 
 

@@ -2,7 +2,10 @@
 
 import pytest
 
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.state.late_groups import hung_members
+from launcher.monitor.state.snapshot import Snapshot
 from tests.support.events import add_commits, add_event, add_quorum, add_quorum_wait, array_task, training_state
 from tests.support.guardian_decisions import guardian_actions
 
@@ -56,3 +59,16 @@ def test_data_retries_between_syncs_count_as_a_hang_only_while_another_group_wai
     add_quorum_wait(state, 113.0, 0)
     assert not hung_members(state, 170.0)
     assert list(hung_members(state, 200.0)) == [1]
+
+
+def test_run_whose_groups_all_retry_their_data_is_reported_after_a_minute_but_not_restarted() -> None:
+    state = training_state()
+    for replica in (0, 1):
+        add_event(state, 110.1, "busy", replica, rank=replica, what="data")
+    assert not diagnose(Snapshot(state=state, now=160.0))
+
+    snapshot = Snapshot(state=state, now=175.0)
+    (finding,) = diagnose(snapshot)
+    assert "cannot read a token file" in finding.message
+    assert judge(snapshot, [finding]).health is not Health.HEALTHY
+    assert not guardian_actions(state, 345.0, array_task(0, "RUNNING"), array_task(1, "RUNNING"))
