@@ -12,7 +12,7 @@ CLONE_MARKER = "launcher/task.py"
 
 
 def program() -> None:
-    """Run the command line as the ``launcher`` executable, preferring the user's own clone in the current directory.
+    """Run the ``launcher`` executable, preferring the user's clone in the current directory.
 
     Only the clone's ``launcher`` package is imported, never another file of the directory. With -P, the installed
     package always runs.
@@ -27,7 +27,6 @@ def program() -> None:
 
 
 def is_other_clone() -> bool:
-    """Return True if the current directory is a clone whose package is not the running one."""
     return os.path.isfile(CLONE_MARKER) and not os.path.samefile("launcher", os.path.dirname(__file__))
 
 
@@ -43,7 +42,6 @@ def load_clone() -> None:
 
 
 def main() -> None:
-    """Run the command line, exiting with a short message if Python is too old or a dependency is missing."""
     if sys.version_info < (3, 11):  # noqa: UP036 - an older conda environment may be active
         sys.exit(
             f"error: {sys.executable} is too old; Python 3.11 to 3.13 is required. "

@@ -30,7 +30,7 @@ class ExportDefaults:
 
     @classmethod
     def from_model(cls, folder: Path) -> ExportDefaults:
-        """Read the settings of the Hugging Face model in ``folder``, if any. Raises ValueError for invalid JSON."""
+        """Read the settings of the Hugging Face model in ``folder``, if any."""
         defaults = cls()
         for name in (GENERATION_CONFIG_FILE, MODEL_CONFIG_FILE):
             if (folder / name).is_file():
@@ -50,7 +50,7 @@ class ExportDefaults:
         return defaults
 
     def merge(self, earlier: ExportDefaults) -> ExportDefaults:
-        """Return these settings, completed with those of an earlier model but not with those of its data."""
+        """Complete these settings with an earlier model's, but not with its data's."""
         return replace(
             self,
             context_length=max(self.context_length, earlier.context_length),

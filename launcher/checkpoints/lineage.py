@@ -39,14 +39,13 @@ def write_lineage(checkpoint: Path, lineage: Lineage) -> None:
 
 
 def read_lineage(checkpoint: Path) -> Lineage:
-    """Return a checkpoint's lineage, which is empty if the checkpoint has no readable one."""
     with ignore_errors(OSError, ValueError, TypeError):
         return tuple((int(first), int(quorum)) for first, quorum in json.loads((checkpoint / LINEAGE_FILE).read_text()))
     return ()
 
 
 def find_superseding_checkpoint(checkpoint: Path) -> Path | None:
-    """Return the latest intact checkpoint next to ``checkpoint`` if it continues another history, or else None."""
+    """Return the run's latest intact checkpoint if it continues another history."""
     with ignore_errors(OSError):
         latest, _ = latest_intact_checkpoint(checkpoint.parent)
         step = step_in_name(checkpoint)

@@ -52,7 +52,6 @@ for section in (core_commands, setup_commands, management_commands, debugging_co
 
 
 def _print_version(requested: bool) -> None:
-    """If ``requested`` is set, print the version (with the Git commit in a clone) and exit."""
     if not requested:
         return
     from launcher.common.system import run
@@ -78,7 +77,7 @@ def options(
 
 
 def normalize_argv(args: Sequence[str]) -> list[str]:
-    """Expand ``~`` in ``--option=~/path`` and split ``--text=FILE`` in two, leaving arguments after ``--`` unchanged.
+    """Expand ``~`` in ``--option=~/path``, and split ``--text=FILE`` in two.
 
     A shell only expands ``~`` at the start of an argument.
     """
@@ -92,10 +91,10 @@ def normalize_argv(args: Sequence[str]) -> list[str]:
 
 
 def unicode_dash_hint(args: Sequence[str]) -> str:
-    """Return a hint about the first flag that starts with a Unicode dash instead of ``--``, or "" if there is none.
+    """Return a hint about a flag that starts with a Unicode dash.
 
-    The hint starts with a newline, so that it can be appended to an error message. The first item of ``args``, which is
-    the program name, and the value of ``--separator`` are not checked.
+    The hint starts with a newline, so that it can be appended to an error message. ``args`` must start with the program
+    name.
     """
     dashes = "\u2010\u2011\u2012\u2013\u2014\u2015\u2212"
     for previous, arg in itertools.pairwise(args):
@@ -106,10 +105,7 @@ def unicode_dash_hint(args: Sequence[str]) -> str:
 
 
 def main() -> None:
-    """Expand ``~`` in options and TFT_OUTPUTS, run the command and exit, printing a KitError or OSError as ``error:``.
-
-    These errors are printed without a traceback. The arguments of `launcher run` are not expanded.
-    """
+    """Run the command, and print expected errors without a traceback."""
     atexit.register(gc.freeze)  # Skips the garbage collection at exit, which takes a fifth of a command's time.
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):

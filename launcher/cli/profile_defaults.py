@@ -12,7 +12,7 @@ COMMANDS_WITHOUT_DEFAULTS = ("submit", "doctor", "gpu-check", "demo", "sandbox",
 
 
 def profile_defaults(command: str | None, env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that the profile adds to ``env``. An invalid profile only causes a warning."""
+    """Return the variables that the profile adds to ``env``."""
     profile = env.get("TFT_PROFILE")
     if not profile or command in COMMANDS_WITHOUT_DEFAULTS:
         return {}

@@ -21,9 +21,7 @@ from launcher.run.manifest import Manifest
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
     """Print the decoded training samples that a run reads at ``step``.
 
-    Each sample is printed with its source file, and is truncated unless ``full`` is set. SIGPIPE is reset to its
-    default action for the whole process. Raises UsageError if the run uses a custom script, its data is missing or has
-    changed, or the step is outside its current data phase.
+    SIGPIPE is reset to its default action for the whole process.
     """
     manifest = run.manifest()
     if not manifest.tokens_per_step or manifest.steps is None:
@@ -62,7 +60,6 @@ def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
 
 
 def _sample_positions(run: RunDir, manifest: Manifest, phase: Phase, step: int) -> range:
-    """Return the positions of the samples of ``step``, or raise UsageError if the run does not determine them."""
     # The sizes of an earlier elastic run's steps are recorded with that run.
     earlier = manifest.initial_step if phase.start.shortfall else phase.start.step
     if not earlier < step <= (manifest.steps or 0):

@@ -17,7 +17,7 @@ _history: dict[str, tuple[float, int]] = {}
 
 @contextlib.contextmanager
 def absorb(operation: str, *errors: type[Exception]) -> Iterator[None]:
-    """Suppress ``errors`` like `contextlib.suppress`, and log them as ``could not OPERATION`` on stderr."""
+    """Suppress ``errors``, and log them as ``could not OPERATION``."""
     try:
         yield
     except errors as error:
@@ -25,7 +25,7 @@ def absorb(operation: str, *errors: type[Exception]) -> Iterator[None]:
 
 
 def log_absorbed(operation: str, error: Exception) -> None:
-    """Log that ``operation`` failed, at the debug level if the operation logged one recently."""
+    """Log that ``operation`` failed, with a rate limit."""
     now = time.monotonic()
     logged_at, omitted = _history.get(operation, (now - 2 * LOG_INTERVAL_SECONDS, 0))
     if now - logged_at < LOG_INTERVAL_SECONDS:

@@ -17,7 +17,6 @@ BLOCK_BYTES = 1 << 16
 
 
 def open_decompressed(file: io.BufferedReader) -> io.BufferedReader:
-    """Return a reader that undoes up to three layers of compression, or ``file`` itself if no format is recognized."""
     for _ in range(MAX_COMPRESSION_LAYERS):
         start = file.peek(BLOCK_BYTES)
         opener = next((opener for magic, opener in OPENERS_BY_MAGIC.items() if magic.match(start)), None)
@@ -34,7 +33,6 @@ class _MultiStreamReader(io.RawIOBase):
     """
 
     def __init__(self, file: io.BufferedReader, decompressor: Callable[[], Any]) -> None:
-        """Wrap ``file``. ``decompressor`` is a factory that is called once for each stream in the file."""
         self._file = file
         self._new_decompressor = decompressor
         self._stream = decompressor()
@@ -43,7 +41,6 @@ class _MultiStreamReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """Decompress into ``buffer`` and return the byte count (0 at the end). Raises EOFError if truncated."""
         content = b""
         while not content:
             if self._stream.eof:
@@ -61,7 +58,6 @@ class _MultiStreamReader(io.RawIOBase):
         return len(content)
 
     def _read_next_stream_start(self) -> bytes:
-        """Skip the zero padding after a stream, and return the first bytes of the next, or b"" if there is none."""
         compressed: bytes = self._stream.unused_data.lstrip(b"\0")
         while not compressed and (block := self._file.read(BLOCK_BYTES)):
             compressed = block.lstrip(b"\0")
@@ -69,8 +65,6 @@ class _MultiStreamReader(io.RawIOBase):
 
 
 def _arrow_opener(compression: str) -> Callable[[Any], Any]:
-    """Return a function that wraps a file in pyarrow's decompressing stream, importing pyarrow only when called."""
-
     def open_stream(file: io.BufferedReader) -> Any:
         import pyarrow
 

@@ -26,7 +26,7 @@ ONLY_AT_STARTUP = "launcher"
 
 
 def module_argv(module: str, copy: Path | None = None) -> list[str]:
-    """Return the command that runs one of the launcher's modules without importing from the working directory.
+    """Return the command that runs a module without importing from the working directory.
 
     The module comes from the copy of the package in ``copy``, and by default from the code of this process. If this
     process runs from a copy, the call also repairs that copy. If the copy is unavailable, the installed package runs,
@@ -39,7 +39,7 @@ def module_argv(module: str, copy: Path | None = None) -> list[str]:
 
 
 def runs_from_working_directory() -> bool:
-    """Return True if this package is a clone in the working directory, which a new process would not find with -P."""
+    """Return True if this package is a clone in the working directory that -P would hide."""
     with contextlib.suppress(OSError):  # The working directory was deleted.
         if os.path.samefile(PACKAGE_PARENT, os.curdir):
             installed = PathFinder.find_spec("launcher", list(filter(None, sys.path[1:])))
@@ -50,7 +50,7 @@ def runs_from_working_directory() -> bool:
 
 @contextlib.contextmanager
 def safe_multiprocessing() -> Iterator[None]:
-    """Make the ``multiprocessing`` processes that start in this context import the launcher as `module_argv` does."""
+    """Make new ``multiprocessing`` processes import the launcher as `module_argv` does."""
     original_path, is_set = list(sys.path), bool(os.environ.get(SAFE_PATH_VARIABLE))
     if runs_from_working_directory():
         add_working_directory()  # A spawned process imports the launcher from this process's `sys.path`.
@@ -66,7 +66,7 @@ def safe_multiprocessing() -> Iterator[None]:
 
 
 def end_safe_startup() -> None:
-    """Undo the variables of `safe_multiprocessing`, so that a user's code and its child processes do not see them."""
+    """Undo the variables of `safe_multiprocessing`, so that a user's code does not see them."""
     first, _, others = os.environ.get("PYTHONPATH", "").partition(os.pathsep)
     if RUNNING_COPY and first == str(RUNNING_COPY):
         os.environ["PYTHONPATH"] = others
@@ -77,10 +77,7 @@ def end_safe_startup() -> None:
 
 
 def add_working_directory() -> None:
-    """Make the working directory importable, ahead of the installed packages but behind the standard library.
-
-    This does nothing if the user has set `SAFE_PATH_VARIABLE`.
-    """
+    """Put the working directory on the import path, right after the standard library."""
     if os.environ.get(SAFE_PATH_VARIABLE, "") not in ("", ONLY_AT_STARTUP):
         return
     folder, stdlib = os.getcwd(), sysconfig.get_path("stdlib")

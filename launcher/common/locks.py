@@ -16,17 +16,10 @@ POLL_INTERVAL_SECONDS = 0.05
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
-    """Lock the file ``path`` exclusively and return a handle, or None if the lock is still taken after ``timeout``.
+    """Lock ``path`` exclusively, or return None after ``timeout`` seconds.
 
     Close the handle to release the lock. The file is created if it is missing. If the file system does not support
     flock, the lock excludes only processes on this machine.
-
-    Args:
-        path: The lock file.
-        timeout: Seconds to wait for another holder to release the lock.
-
-    Raises:
-        OSError: The file cannot be opened or created.
     """
     deadline = time.monotonic() + timeout
     while (lock := _try_acquire(path)) is None and time.monotonic() < deadline:
@@ -35,7 +28,6 @@ def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
 
 
 def _try_acquire(path: Path) -> Lock | None:
-    """Return a held lock, or None if it is taken, without blocking. Falls back to a socket lock if flock fails."""
     lock = path.open("a")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -49,7 +41,7 @@ def _try_acquire(path: Path) -> Lock | None:
 
 
 def is_lock_held(path: Path) -> bool:
-    """Return True if any process, including this one, holds the lock that `acquire_lock` takes on ``path``.
+    """Return True if any process, including this one, holds the lock on ``path``.
 
     The check briefly takes a shared lock. If the file system does not support flock, only holders on this machine are
     detected. Raises OSError if the file is missing or cannot be opened.
@@ -65,7 +57,7 @@ def is_lock_held(path: Path) -> bool:
 
 
 def _acquire_socket_lock(path: Path) -> Lock | None:
-    """Acquire a machine-local lock by binding a socket name derived from ``path``, or return None if it is taken."""
+    """Acquire a lock that excludes only processes on this machine."""
     lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         lock.bind(_socket_name(path))

@@ -53,7 +53,7 @@ plain_logger = _create_logger("launcher.plain", "%(message)s")
 
 
 def log_command(argv: Sequence[str]) -> None:
-    """Log a Slurm command at the debug level, without the arguments of the script or program that it starts."""
+    """Log a Slurm command without the arguments of the program that it starts."""
     shown = [argv[0]]
     for word in argv[1:]:
         shown.append(word)

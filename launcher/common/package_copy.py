@@ -49,7 +49,7 @@ _running_files: dict[str, bytes] = {}
 
 
 def read_package() -> Files:
-    """Return the files for a copy of the package from which this process runs, or raise OSError."""
+    """Return the files for a copy of the running package."""
     if _running_files:
         return _running_files
     files = {START_FILE: START_SCRIPT}
@@ -72,7 +72,7 @@ def _sha256(content: bytes) -> str:
 
 
 def read_copy(folder: Path) -> Files | None:
-    """Return the files of the copy in ``folder``, or None if one of them is missing, unreadable or modified."""
+    """Return the files of the copy in ``folder``, or None unless all are intact."""
     try:
         files = {CHECKSUMS_FILE: (folder / CHECKSUMS_FILE).read_bytes()}
         if digest_of(files) != folder.name:
@@ -88,7 +88,7 @@ def read_copy(folder: Path) -> Files | None:
 
 
 def write_copy(folder: Path, files: Files) -> None:
-    """Create the copy in ``folder`` atomically, or restore its missing and modified files. Raises OSError.
+    """Create the copy in ``folder`` atomically, or repair it.
 
     Several nodes may call this at once. Only one missing parent of ``folder`` is created, so that an outputs directory
     that was renamed or deleted does not reappear.
@@ -102,7 +102,6 @@ def write_copy(folder: Path, files: Files) -> None:
 
 
 def _create_copy(folder: Path, files: Files) -> None:
-    """Write a temporary directory and rename it to ``folder``, unless another process does so first."""
     temporary = _temporary_path(folder)
     try:
         for name, content in files.items():
@@ -141,7 +140,7 @@ def _read_if_possible(path: Path) -> bytes | None:
 
 
 def _copy_bytecode(source: Path, target: Path) -> None:
-    """Copy the cached bytecode of ``source`` if it is current, so that the tasks need not compile the package.
+    """Copy the current bytecode of ``source``, so that the tasks need not compile it.
 
     Bytecode contains its source's modification time (PEP 552). ``target`` does not keep the time of ``source``, because
     a purge by file age would then delete a new copy.
@@ -158,13 +157,13 @@ def _copy_bytecode(source: Path, target: Path) -> None:
 
 
 def remember_running_copy() -> None:
-    """Keep the files of `RUNNING_COPY` in memory if they are intact, so that `repair_running_copy` can restore them."""
+    """Keep the files of `RUNNING_COPY` in memory for `repair_running_copy`."""
     if RUNNING_COPY and not _running_files:
         _running_files.update(read_copy(RUNNING_COPY) or {})
 
 
 def repair_running_copy() -> None:
-    """Restore the files of `RUNNING_COPY` that a scratch purge has deleted since `remember_running_copy`, if possible.
+    """Restore the files that a scratch purge deleted since `remember_running_copy`.
 
     The clone cannot supply these files, because it may have been updated.
     """

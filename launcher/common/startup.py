@@ -18,12 +18,7 @@ is_launcher_program = False
 
 
 def configure_interpreter() -> None:
-    """Make garbage collection less frequent, drop the working directory from ``sys.path``, and demote PYTHONPATH.
-
-    This does nothing unless the program is ``launcher``, or one of its modules under ``python -m`` or a copy's
-    ``start.py``. In `launcher.train` processes, PYTHONPATH entries that contain one of `TRAINING_PACKAGES` keep their
-    precedence.
-    """
+    """Tune garbage collection and ``sys.path``, but only in the launcher's own programs."""
     global is_launcher_program
     program = os.path.basename(sys.argv[0]) if sys.argv else ""
     if program == "-m" and sys.version_info >= (3, 11):
@@ -37,7 +32,7 @@ def configure_interpreter() -> None:
 
 
 def demote_pythonpath(*, also_for_torch: bool = False) -> None:
-    """Move the PYTHONPATH entries to the end of ``sys.path``, by default except those with training packages.
+    """Move the PYTHONPATH entries to the end of ``sys.path``.
 
     A site's environment modules often add directories with outdated versions of the launcher's dependencies. An
     empty entry, as left by ``PYTHONPATH=$PYTHONPATH:…``, stands for the working directory.
@@ -55,5 +50,4 @@ def demote_pythonpath(*, also_for_torch: bool = False) -> None:
 
 
 def has_training_packages(folder: str) -> bool:
-    """Return True if ``folder`` contains a directory named torch, torchft or torchtitan."""
     return any(os.path.isdir(os.path.join(folder, name)) for name in TRAINING_PACKAGES)

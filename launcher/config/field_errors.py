@@ -50,10 +50,7 @@ class ConfigFieldsError(ValueError):
     """A config file has invalid fields. The message has one line per field."""
 
     def __init__(self, problems: Mapping[str, str]) -> None:
-        """Store ``problems``, and join them as the message.
-
-        ``problems`` maps each invalid field or section to its error.
-        """
+        """Store ``problems``, which maps each invalid field or section to its error."""
         super().__init__("\n".join(problems.values()))
         self.problems = problems
 
@@ -68,10 +65,6 @@ def field_names(section: type[Any], prefix: str = "") -> Iterator[str]:
 
 
 def check_fields(config: type[Any], values: Mapping[str, Any]) -> None:
-    """Validate the fields in ``values``.
-
-    Raises ConfigFieldsError for unknown fields or sections, and for mistyped scalar fields.
-    """
     problems = dict(_misspelled_sections(config, values))
     for name, value, field in _iter_values(config, {key: part for key, part in values.items() if key not in problems}):
         if problem := _field_problem(config, name, value, field):
@@ -91,7 +84,7 @@ def _misspelled_sections(config: type[Any], values: Mapping[str, Any]) -> Iterat
 def _iter_values(
     section: Any, values: Mapping[str, Any], prefix: str = ""
 ) -> Iterator[tuple[str, Any, Field[Any] | None]]:
-    """Yield the dotted name, value and dataclass field of each config entry. The field is None for unknown names."""
+    """Yield each entry's dotted name, value and dataclass field (None if unknown)."""
     known = {field.name: field for field in fields(section)} if section else {}
     for key, value in values.items():
         field = known.get(key)
@@ -102,10 +95,6 @@ def _iter_values(
 
 
 def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str | None:
-    """Return the error for an invalid field, or None.
-
-    Unknown fields, sections that are not tables, and mistyped non-default scalars are invalid.
-    """
     if field is None:
         return unknown_field_message(name, list(field_names(config)))
     if _is_section(field):
@@ -118,15 +107,10 @@ def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] |
 
 
 def _is_section(field: Field[Any]) -> bool:
-    """Return True if the field is a nested config section, that is, if its type is a dataclass."""
     return isinstance(field.type, type) and is_dataclass(field.type)
 
 
 def unknown_field_message(name: str, known: Collection[str]) -> str:
-    """Return the error for a field that torchtitan 0.2.2 lacks.
-
-    It includes the field's new name or a close match, if there is one.
-    """
     section, _, key = name.partition(".")
     sections = {each.partition(".")[0] for each in known}
     similar_sections = difflib.get_close_matches(section, sections, cutoff=TYPO_SIMILARITY_CUTOFF)
@@ -139,10 +123,6 @@ def unknown_field_message(name: str, known: Collection[str]) -> str:
 
 
 def _find_in_other_section(name: str, known: Collection[str]) -> str:
-    """Return the field in ``known`` that has this name in another section.
-
-    The result is "" unless there is exactly one.
-    """
     for suffix in (name, name.partition(".")[2]):
         matches = [candidate for candidate in known if candidate.endswith(f".{suffix}")]
         if len(matches) == 1:

@@ -14,7 +14,7 @@ _NEGATION = re.compile(r"\.no_(?=\w+$)")
 
 
 def flags_by_field(flags: Sequence[str]) -> dict[str, list[str]]:
-    """Map each field to the flag that takes effect, followed by any values that are passed as separate arguments."""
+    """Map each field to its effective flag, followed by any separate values."""
     groups: list[tuple[str, list[str]]] = []
     for argument, name in zip(flags, fields_set_by(flags), strict=True):
         if name or not groups:
@@ -29,7 +29,7 @@ def flags_by_field(flags: Sequence[str]) -> dict[str, list[str]]:
 
 
 def effective_flags(flags: Sequence[str], without: Collection[str] = ()) -> list[str]:
-    """Return one flag per field with the same effect as ``flags``, omitting the fields in ``without``."""
+    """Deduplicate ``flags`` by field, omitting the fields in ``without``."""
     return [argument for name, group in flags_by_field(flags).items() if name not in without for argument in group]
 
 
@@ -42,7 +42,6 @@ def flag_value(arguments: Sequence[str]) -> str | bool:
 
 
 def flatten_fields(sections: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values of nested sections by their dotted field names."""
     values: dict[str, Any] = {}
     for name, value in sections.items():
         values |= flatten_fields(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}

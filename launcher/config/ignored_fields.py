@@ -87,7 +87,6 @@ RESERVED_FLAGS: Mapping[str, str] = {
 
 
 def non_default_fields(config: JobConfig, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield the ``(dotted name, message)`` items of ``names`` whose field in ``config`` is not at its default."""
     defaults = type(config)()
     for name, message in names.items():
         if _field_value(config, name) != _field_value(defaults, name):
@@ -95,7 +94,6 @@ def non_default_fields(config: JobConfig, names: Mapping[str, str]) -> Iterator[
 
 
 def _field_value(config: JobConfig, name: str) -> Any:
-    """Return the value of a dotted field name, or None if the configuration has no such field."""
     value: object = config
     for part in name.split("."):
         value = getattr(value, part, None)
@@ -103,21 +101,20 @@ def _field_value(config: JobConfig, name: str) -> Any:
 
 
 def fields_set_by(flags: Sequence[str]) -> list[str]:
-    """Return each argument's ``--`` flag name with underscores for hyphens, or "" if it does not start with ``--``.
+    """Return the field that each argument sets, or "" for one that is not a flag.
 
-    The name is the field that the flag sets, except that a negated flag keeps its ``no_`` prefix.
+    A negated flag keeps its ``no_`` prefix.
     """
     names = (flag.partition("=")[0].removeprefix("--").replace("-", "_") for flag in flags)
     return [name if flag.startswith("--") else "" for flag, name in zip(flags, names, strict=True)]
 
 
 def find_reserved_flags(flags: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield the field name of each flag that is reserved for the launcher, with the alternative for users."""
     for name in fields_set_by(flags):
         if name in RESERVED_FLAGS:
             yield name, RESERVED_FLAGS[name]
 
 
 def field_source(settings: Settings, name: str) -> str:
-    """Return ``--<name>`` if a flag sets the torchtitan field, otherwise "<name> in <config file>", for messages."""
+    """Describe where a torchtitan field was set, for messages."""
     return f"--{name}" if name in fields_set_by(settings.flags) else f"{name} in {settings.config}"

@@ -10,16 +10,13 @@ _SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://")
 
 
 def is_storage_url(text: object) -> bool:
-    """Return True if ``text`` starts with any URL scheme, as opposed to being a path or a run name."""
     return bool(_SCHEME.match(str(text)))
 
 
 def validate_storage_url(address: str) -> str:
-    """Return a storage URL without trailing slashes, or raise ValueError if it is malformed or has credentials.
+    """Validate a storage URL, and return it without trailing slashes.
 
-    Raises:
-        ValueError: The URL is malformed, has no scheme, has neither a bucket nor a path, or may contain credentials.
-            The message never includes the URL.
+    Error messages never include the URL, because it may contain credentials.
     """
     if not is_storage_url(address):
         raise ValueError("not an object storage URL; use s3://BUCKET/FOLDER or gs://BUCKET/FOLDER")

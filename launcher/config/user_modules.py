@@ -22,10 +22,7 @@ MODULE_FIELD = re.compile(
 
 
 def allow_user_modules(flags: Sequence[str]) -> None:
-    """Add the working directory to ``sys.path`` if torchtitan's ``flags``, or their config file, name a user's module.
-
-    The directory is also added if it belongs to this user and contains a modified torchtitan or torchft.
-    """
+    """Add the working directory to ``sys.path`` if the run needs a user's module."""
     texts = [" ".join(flags)]
     for file in [flag.partition("=")[2] for flag in flags if flag.startswith("--job.config_file=")]:
         with contextlib.suppress(OSError, ValueError):  # The parser reports an unreadable file.

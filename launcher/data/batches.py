@@ -12,10 +12,7 @@ MODEL_PARALLEL_DEGREES = ("tensor_parallel_degree", "context_parallel_degree", "
 
 
 def data_parallel_size(parallelism: Any, ranks: int) -> int:
-    """Divide a replica group's ``ranks`` by its model-parallel size, or raise ValueError if it is not divisible.
-
-    The result is the number of ranks that read different samples.
-    """
+    """Return how many of a replica group's ``ranks`` read different samples."""
     degrees: dict[str, int] = {name: getattr(parallelism, name) for name in MODEL_PARALLEL_DEGREES}
     model_parallel_size = math.prod(degrees.values())
     if ranks % model_parallel_size:
@@ -28,16 +25,12 @@ def data_parallel_size(parallelism: Any, ranks: int) -> int:
 
 
 def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
-    """Return the number of micro-batches per step, which is 8 if ``global_batch_size`` is negative.
+    """Return the number of micro-batches per step.
 
     Args:
         global_batch_size: Samples per step, or a negative value to use `DEFAULT_MICRO_BATCHES`.
         local_batch_size: Samples that one rank processes at a time.
         readers: Number of data-parallel ranks in a replica group.
-
-    Raises:
-        ValueError: The global batch size is not a positive multiple of the micro-batch size. The message suggests a
-            valid size.
     """
     if global_batch_size < 0:
         return DEFAULT_MICRO_BATCHES
@@ -53,10 +46,9 @@ def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: 
 
 
 def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
-    """Return the number of micro-batches and the number of samples in one step, summed over all replica groups.
+    """Return the numbers of micro-batches and samples in one step of the whole run.
 
-    A step has 8 micro-batches by default. ``ranks`` is the size of one replica group. Raises ValueError unless both the
-    batch sizes and the parallelism degrees fit that size.
+    ``ranks`` is the size of one replica group.
     """
     training = config.training
     data_parallel_ranks = data_parallel_size(config.parallelism, ranks)

@@ -23,11 +23,10 @@ class DocumentIndex(NamedTuple):
 
     @property
     def path(self) -> Path:
-        """The path of the index file, NAME.idx."""
         return self.file.path.with_suffix(".idx")
 
     def read_lengths(self, first: int = 0, limit: int = -1) -> np.ndarray:
-        """Read the token counts of the documents from ``first`` on, at most ``limit`` of them unless it is negative."""
+        """Read the token counts of the documents from ``first`` on."""
         count = self.num_documents - first if limit < 0 else min(limit, self.num_documents - first)
         return np.fromfile(self.path, "<i4", count, offset=HEADER.size + LENGTH_BYTES * first)
 
@@ -38,13 +37,11 @@ class DocumentIndex(NamedTuple):
         return int(byte_offset) // np.dtype(self.file.dtype).itemsize
 
     def read_tokens(self, start: int, count: int) -> np.ndarray:
-        """Read ``count`` tokens from the token file, starting at token offset ``start``."""
         dtype = np.dtype(self.file.dtype)
         return np.fromfile(self.file.path, dtype, count, offset=start * dtype.itemsize)
 
 
 def load_indexes(path: str) -> list[DocumentIndex]:
-    """Return an index for each token file at a path, or raise ValueError if there are none or one is corrupt."""
     return map_in_threads(_load_index, token_files(path))
 
 
@@ -55,7 +52,7 @@ def _load_index(file: TokenFileInfo) -> DocumentIndex:
 
 
 def sample_evenly(indexes: Sequence[DocumentIndex], limit: int) -> Iterator[tuple[DocumentIndex, int]]:
-    """Yield up to ``limit`` (index, document number) pairs, evenly spaced across a non-empty list of files."""
+    """Yield evenly spaced (index, document number) pairs from at least one file."""
     ends = np.cumsum([index.num_documents for index in indexes])
     total = int(ends[-1])
     for position in range(min(limit, total)):

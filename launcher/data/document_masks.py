@@ -14,10 +14,7 @@ SAMPLED_TOKENS = 1 << 16
 
 
 def document_mask_warnings(config: JobConfig) -> Iterator[str]:
-    """Yield a warning for each training or validation set whose sampled documents the mask would join or split.
-
-    If no import has recorded the end token, the last token of the first document is assumed.
-    """
+    """Yield a warning for each dataset whose documents the mask would join or split."""
     training = config.training
     try:
         parts = mix.parse_mix(training.dataset, training.dataset_path)

@@ -49,7 +49,6 @@ class VerifiedFile:
     """
 
     def __init__(self, file: TokenFileInfo, windows: int) -> None:
-        """Hash ``windows`` windows of the file, or raise OSError."""
         self.path, self.dtype, self.length = file
         self._windows = windows
         with self._open() as opened:
@@ -78,7 +77,6 @@ class VerifiedFile:
         return self.path.open("rb", buffering=0)  # Unbuffered, because Lustre would read 4 MB after every seek.
 
     def _verify(self, opened: BinaryIO) -> bool:
-        """Return True if the open file has the original contents, and then store its timestamps."""
         status = os.fstat(opened.fileno())
         times = (status.st_mtime_ns, status.st_ctime_ns)
         if status.st_size != self._size:
@@ -89,7 +87,7 @@ class VerifiedFile:
         return True
 
     def _hash_windows(self, opened: BinaryIO, size: int) -> bytes:
-        """Hash the token count and evenly spaced windows of the open file, which has ``size`` bytes."""
+        """Hash the token count and evenly spaced windows of the file."""
         digest = hashlib.blake2b(str(self.length).encode(), digest_size=16)
         for number in range(self._windows):
             opened.seek(max(0, size - WINDOW_BYTES) * (2 * number + 1) // (2 * self._windows))
@@ -98,7 +96,7 @@ class VerifiedFile:
 
 
 def verified_files(path: str) -> list[VerifiedFile]:
-    """Find and sample the token files at ``path``, or raise ValueError if there are none or one is unusable.
+    """Find and sample the token files at ``path``, or raise ValueError.
 
     This reads a few kilobytes of each file, so it misses an edit between the windows that keeps a file's length.
     """
@@ -110,22 +108,19 @@ def verified_files(path: str) -> list[VerifiedFile]:
 
 
 def identify_dataset(path: str, files: Sequence[VerifiedFile]) -> Dataset:
-    """Return the token count and fingerprint of the dataset that consists of ``files``."""
     fingerprint = hashlib.blake2b(b"".join(file.digest for file in files), digest_size=8).hexdigest()
     return Dataset(path=path, tokens=sum(file.length for file in files), fingerprint=fingerprint)
 
 
 def inspect_dataset(path: str) -> tuple[Dataset, FileLengths]:
-    """Return the dataset at ``path`` and its files, or raise ValueError if one is unusable."""
     files = verified_files(path)
     return identify_dataset(path, files), [(file.path.name, file.length) for file in files]
 
 
 def match_datasets(old: Sequence[Dataset], new: Sequence[Dataset], aliases: Mapping[str, str]) -> dict[str, str]:
-    """Map the path of each old dataset to that of the new dataset with the same contents, if there is one.
+    """Map each old dataset's path to the new dataset with the same contents.
 
-    Each dataset is matched at most once. Among identical datasets, the same location is preferred, and then the same
-    folder name. An old dataset without a fingerprint is matched by its token count or, lacking that too, by its name.
+    Each dataset is matched at most once.
 
     Args:
         aliases: Maps an old path to the new path that leads to the same location.

@@ -49,16 +49,12 @@ ROUND_TRIP_EXAMPLES = {
 
 
 def find_dataset(name: str, assets: Path) -> Path | None:
-    """Return ``assets/name`` or else the path ``name``, whichever first contains an ``.idx`` file, or None."""
     candidates = (assets / name, Path(name)) if name else ()
     return next((folder for folder in candidates if any(folder.glob("*.idx"))), None)
 
 
 def preview_lines(folder: Path) -> Iterator[str]:
-    """Yield a dataset's size, a few decoded documents and warnings, or raise if its files or tokenizer are unusable.
-
-    Missing or corrupt token files raise ValueError, and an unreadable ``folder/tokenizer`` raises UsageError.
-    """
+    """Yield a dataset's size, a few decoded documents and any warnings."""
     indexes = document_index.load_indexes(str(folder))
     yield f"{folder.name} has {_describe_size(indexes)}. The model reads:"
     decoder = TokenDecoder(folder / "tokenizer", folder)
@@ -84,10 +80,7 @@ class TokenDecoder:
     """Decodes a dataset's tokens to text for display, and checks whether its tokenizer preserves text."""
 
     def __init__(self, tokenizer: Path, data: str | Path) -> None:
-        """Load the tokenizer and the dataset's boundary tokens, or raise UsageError if the tokenizer is unreadable.
-
-        ``tokenizer`` is the folder that contains ``tokenizer.json``, and ``data`` is the dataset folder.
-        """
+        """Load the tokenizer's folder, and the boundary tokens of the dataset in ``data``."""
         from tokenizers import Tokenizer
 
         path = tokenizer / "tokenizer.json"
@@ -102,11 +95,10 @@ class TokenDecoder:
         self._special_ids.update(*(boundary_tokens(str(data)) or ()))
 
     def decode(self, tokens: Sequence[int]) -> str:
-        """Decode tokens verbatim, including special tokens."""
         return self._tokenizer.decode(tokens, skip_special_tokens=False)
 
     def format_line(self, tokens: Iterable[int]) -> str:
-        """Decode tokens to one line, with symbols for control characters and « » around special tokens."""
+        """Decode tokens to one line, marking control characters and special tokens."""
         parts = []
         for is_special, group in itertools.groupby(tokens, self._special_ids.__contains__):
             numbers = list(group)
@@ -117,12 +109,10 @@ class TokenDecoder:
         return "".join(parts)
 
     def format_prefix(self, tokens: Sequence[int]) -> str:
-        """Return up to the first `PREVIEW_CHARS` characters that `format_line` produces."""
         # Truncating the tokens may split a multi-byte character.
         return self.format_line(tokens[:PREVIEW_TOKENS])[:PREVIEW_CHARS].rstrip("\N{REPLACEMENT CHARACTER}")
 
     def round_trip_warning(self) -> str:
-        """Return a warning that lists the `ROUND_TRIP_EXAMPLES` that this tokenizer alters, or "" if it alters none."""
         lost = [name for name, example in ROUND_TRIP_EXAMPLES.items() if not self._round_trips(example)]
         if not lost:
             return ""
@@ -132,14 +122,12 @@ class TokenDecoder:
         )
 
     def _round_trips(self, text: str) -> bool:
-        """Return True if encoding and decoding restores the text, apart from a leading space and NFC normalization."""
         tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
         decoded = self.decode(tokens).removeprefix(" ")  # Some tokenizers add a leading space.
         return unicodedata.normalize("NFC", decoded) == text
 
 
 def _preview_document(decoder: TokenDecoder, index: document_index.DocumentIndex, number: int) -> str:
-    """Read and decode a document for display, shortening a long one to its start and any final special token."""
     (length,) = index.read_lengths(number, 1).tolist()
     start = index.token_offset(number)
     tokens = index.read_tokens(start, min(length, PREVIEW_TOKENS)).tolist()
@@ -151,7 +139,6 @@ def _preview_document(decoder: TokenDecoder, index: document_index.DocumentIndex
 
 
 def _describe_size(indexes: Sequence[document_index.DocumentIndex]) -> str:
-    """Describe the number of documents and their length in tokens."""
     count = sum(index.num_documents for index in indexes)
     total = sum(index.file.length for index in indexes)
     if count == 1:
@@ -161,7 +148,6 @@ def _describe_size(indexes: Sequence[document_index.DocumentIndex]) -> str:
 
 
 def _describe_duplicates(indexes: Sequence[document_index.DocumentIndex]) -> Iterator[str]:
-    """Yield at most one warning if sampling finds identical files or a significant number of duplicate documents."""
     if identical := list(overlap.identical_files(indexes)):
         first, second = identical[0]
         others = f" {len(identical) - 1:,} other files are also duplicates." if len(identical) > 1 else ""

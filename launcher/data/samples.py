@@ -26,16 +26,13 @@ class TokenDataset:
     """
 
     def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = verified_files) -> None:
-        """Find the token files and set up the sample order, which is shuffled unless ``seed`` is None.
+        """Find the token files and set up the sample order.
 
         Args:
             path: A folder of token files or a single token file (see `launcher/data/tokens.py`).
             seq_len: Number of input tokens per sample.
             seed: Shuffle seed from 0 to 2**32 - 1, or None to keep the file order, as for validation.
             find: Lists the token files.
-
-        Raises:
-            ValueError: There are no token files, a file is corrupt, or there are too few tokens for one sample.
         """
         self._files = find(path)
         self.files = [(file.path.name, file.length) for file in self._files]
@@ -64,12 +61,12 @@ class TokenDataset:
         return np.stack(rows).astype(np.int64)
 
     def source(self, number: int) -> tuple[str, int]:
-        """Return the token file in which sample ``number`` starts after shuffling, and the token offset there."""
+        """Return the file and token offset at which sample ``number`` starts after shuffling."""
         file, offset = self._locate_token(self._order[number] * self._seq_len)
         return str(file.path), offset
 
     def _read_sample(self, sample: int) -> np.ndarray:
-        """Read the ``seq_len + 1`` tokens of a sample, given its number in file order rather than shuffled order."""
+        """Read a sample by its number in file order, not in shuffled order."""
         missing = self._seq_len + 1
         stop = sample * self._seq_len + missing
 
@@ -89,7 +86,6 @@ class TokenDataset:
 
 
 def _read_tokens(file: VerifiedFile, start: int, count: int) -> np.ndarray:
-    """Read ``count`` tokens, starting at token ``start``, or raise OSError if the file is unavailable or changed."""
     dtype = np.dtype(file.dtype)
     return np.frombuffer(file.read(start * dtype.itemsize, count * dtype.itemsize), dtype)
 
@@ -98,10 +94,7 @@ class MixedDataset:
     """An endless sequence of samples from a weighted mix of datasets, accessed by position."""
 
     def __init__(self, phase: Phase, find: TokenFileFinder = verified_files) -> None:
-        """Open each dataset to continue where earlier phases stopped, or raise ValueError if one is unusable.
-
-        ``find`` lists the token files of a dataset.
-        """
+        """Open each dataset to continue where earlier phases stopped."""
         parts = phase.parts
         self._datasets = [TokenDataset(part.path, phase.seq_len, phase.seed, find) for part in parts]
         self._shares = [part.share for part in parts]
@@ -112,7 +105,7 @@ class MixedDataset:
         """Digest that identifies the data of all steps."""
 
     def batch(self, first: int, count: int) -> np.ndarray:
-        """Return ``count`` samples, starting at position ``first``, as an int64 array of shape [count, seq_len + 1].
+        """Return consecutive samples as an int64 array of shape [count, seq_len + 1].
 
         ``first`` must be in the current phase.
         """
@@ -120,11 +113,10 @@ class MixedDataset:
         return np.concatenate([samples.batch(number, 1) for samples, number in locations])
 
     def source(self, position: int) -> tuple[str, int]:
-        """Return the file and the token offset at which a sample starts; ``position`` must be in the current phase."""
+        """Return the file and token offset of a sample, which must be in the current phase."""
         samples, number = self._locate_sample(position)
         return samples.source(number)
 
     def _locate_sample(self, position: int) -> tuple[TokenDataset, int]:
-        """Map a position in the current phase to a dataset and a sample number that continues after earlier phases."""
         dataset, sample = mix.locate_sample(position - self._start_position, self._shares)
         return self._datasets[dataset], self._samples_consumed[dataset] + sample

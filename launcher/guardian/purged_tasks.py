@@ -32,7 +32,7 @@ SLURM_CAUSES = (Cause.NODE_DOWN, Cause.PREEMPTED, Cause.TIME_LIMIT)
 def restore_actions(
     state: RunState, absent: Sequence[GroupStatus], listed: Sequence[GroupTasks]
 ) -> Iterator[GuardianAction]:
-    """Yield a ``restore`` without exclusions for each of the ``absent`` groups whose failed task is not ``listed``."""
+    """Yield a ``restore``, without exclusions, for each group whose failed task was purged."""
     failed = [group for group in absent if _has_unrepaired_failure(state, group)]
     if not failed:
         return
@@ -47,7 +47,7 @@ def restore_actions(
 
 
 def _has_unrepaired_failure(state: RunState, group: GroupStatus) -> bool:
-    """Return True if a group's latest attempt ended without a sign that a user stopped its task, then or later."""
+    """Return True if a group's attempt ended with no sign that a user stopped its task."""
     attempt = group.latest_attempt
     if group.state not in (GroupState.LOST, GroupState.STARTING) or not can_requeue_group(state, group):
         return False

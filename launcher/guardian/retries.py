@@ -15,7 +15,7 @@ class RetryTable:
         self._failures[group.replica] = group.latest_attempt, {**self._failure_times(group), kind: t}
 
     def tried_at(self, group: GroupStatus) -> dict[str, float]:
-        """Return when each kind of action last succeeded or failed for the group's latest attempt."""
+        """Return when each kind of action was last tried for the group's latest attempt."""
         recorded = group.latest_attempt.action_times
         return recorded | {kind: max(t, recorded.get(kind, t)) for kind, t in self._failure_times(group).items()}
 

@@ -23,7 +23,7 @@ RESERVED_FLAGS = ("--array", "--job-name", "--output", "--error", "--wait", "--w
 
 
 def task_flags(settings: Settings, env: Mapping[str, str], own_flags: str) -> list[str]:
-    """Return each flag once. ``own_flags`` take precedence, and an empty value there removes a flag."""
+    """Merge the tasks' sbatch flags. An empty value in ``own_flags`` removes a flag."""
     configured = [
         *settings.sbatch_flags,
         *(f"{job_script.flag_of_variable(name)}={env[name]}" for name in _variables_without_setting(env)),

@@ -27,7 +27,7 @@ NEW_NAME_ADVICE = "import the new data under a new --name, with --first-shard fo
 def protect_all_readers(
     env: Mapping[str, str], slurm: Slurm, echo: Echo, folder: Path, names: Collection[str], *, is_repair: bool = False
 ) -> None:
-    """Apply `require_no_reader` to the clone's runs and to those in ``TFT_OUTPUTS``, which read the clone's assets."""
+    """Protect the runs of the clone and of ``TFT_OUTPUTS``, which share the clone's assets."""
     roots = {default_outputs().resolve()}
     if env.get("TFT_OUTPUTS"):
         roots.add(Path(env["TFT_OUTPUTS"]).expanduser().resolve())
@@ -38,7 +38,7 @@ def protect_all_readers(
 def require_no_reader(
     outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, names: Collection[str], *, is_repair: bool = False
 ) -> None:
-    """Raise UsageError if changing the token files ``names`` in ``folder`` would harm a run in ``outputs``."""
+    """Raise UsageError if changing the token files ``names`` would harm a run."""
     if not names:
         return
     location = os.path.realpath(folder)
@@ -66,7 +66,7 @@ def _require_no_active_reader(
 
 
 def _require_no_stopped_reader(outputs: Outputs, echo: Echo, folder: Path, changed: set[str]) -> None:
-    """Protect the sample order of stopped runs. A run that has finished or was continued only causes a warning."""
+    """Protect the sample order of stopped runs."""
     inspect = cache(_identify)
     readers = [run for run in outputs.runs() if _would_lose_sample_order(run, changed, inspect)]
     unfinished = [
@@ -85,7 +85,7 @@ def _require_no_stopped_reader(outputs: Outputs, echo: Echo, folder: Path, chang
 
 
 def _would_lose_sample_order(run: RunDir, changed: set[str], inspect: Callable[[str], Dataset]) -> bool:
-    """Return True if the run has a checkpoint, and a ``changed`` path still holds the run's training data.
+    """Return True if a ``changed`` path holds the data of a run with a checkpoint.
 
     A dataset that has already changed is not protected, so that it can be restored.
     """
@@ -100,7 +100,7 @@ def _identify(path: str) -> Dataset:
 
 
 def _has_original_data(run: RunDir, changed: set[str], inspect: Callable[[str], Dataset]) -> bool:
-    """Return True if a ``changed`` path still holds the training data with which the run started."""
+    """Return True if a ``changed`` path still holds the run's initial training data."""
     try:
         saved = SavedRun(run, run.manifest())
         parts = _training_sets(saved)
@@ -118,12 +118,10 @@ def _training_sets(saved: SavedRun) -> list[MixEntry]:
 
 
 def _location(dataset: MixEntry) -> str:
-    """Return the real path of a dataset, without the suffix of a token file."""
     return os.path.realpath(dataset.path).removesuffix(".bin").removesuffix(".idx")
 
 
 def _data_paths(run: RunDir) -> set[str]:
-    """Return the `_location` of each of a run's datasets, or none if they are unknown."""
     try:
         saved = SavedRun(run, run.manifest())
         parts = _training_sets(saved)

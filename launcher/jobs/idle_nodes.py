@@ -21,10 +21,7 @@ LOW_PRIORITY_FLAG = "--nice=1000000"
 
 
 def check_idle_settings(settings: Settings) -> None:
-    """Raise UsageError for ``--idle-flags`` without ``--up-to``, or an ``--up-to`` to which the run cannot grow.
-
-    ``--up-to`` must exceed ``--replicas``, and it is rejected for user code and for semi-synchronous methods.
-    """
+    """Validate ``--up-to`` and ``--idle-flags``."""
     if not settings.up_to:
         if settings.idle_flags:
             raise UsageError(
@@ -46,7 +43,7 @@ def check_idle_settings(settings: Settings) -> None:
 
 
 def extra_sbatch_flags(settings: Settings) -> list[str]:
-    """Return the additional sbatch flags for groups on idle nodes, or an empty list without ``--up-to``.
+    """Return the additional sbatch flags for groups on idle nodes.
 
     Append them to the other flags, because sbatch uses a flag's last value.
     """
@@ -54,16 +51,12 @@ def extra_sbatch_flags(settings: Settings) -> list[str]:
 
 
 def idle_array_flags(settings: Settings, main_flags: Sequence[str]) -> list[str]:
-    """Return all sbatch flags for the idle-node array, given the flags of the main array."""
     kept = [flag for flag in main_flags if not flag.startswith("--array=")]
     return [*kept, *extra_sbatch_flags(settings), f"--array={settings.replicas}-{settings.up_to - 1}"]
 
 
 def preemption_warnings(settings: Settings, slurm: Slurm) -> Iterator[str]:
-    """Yield a note on which groups use idle nodes, and a warning if Slurm can neither preempt nor time-limit them.
-
-    Only a ``--time`` in ``--idle-flags`` counts as a time limit. The settings must have ``up_to`` set.
-    """
+    """Describe whether the groups on idle nodes can be preempted. ``up_to`` must be set."""
     yield (f"replica groups {settings.replicas} to {settings.up_to - 1} use idle nodes, and can be preempted")
 
     try:

@@ -37,7 +37,6 @@ MIN_PROBABILITY = 1e-5
 
 
 def assume(value: float, description: str) -> float:
-    """Declare an assumption with a default value and a help text."""
     return field(default=value, metadata={"description": description})
 
 
@@ -127,7 +126,7 @@ class Scenario:
 
 
 def restart_loss(nodes: int, assumed: Assumptions, downtime: float) -> float:
-    """Return the loss of a job that stops for ``downtime`` after each failure, and then repeats its unsaved steps."""
+    """Return the loss of a job that stops after each failure and repeats unsaved steps."""
     lost = assumed.failures_per_minute(nodes) * (downtime + assumed.checkpoints / 2)
     return lost / (1 + lost)
 
@@ -144,26 +143,26 @@ def requeue_loss(nodes: int, assumed: Assumptions) -> float:
 
 
 def launcher_run_loss(nodes: int, assumed: Assumptions) -> float:
-    """Return the loss of a job that restarts in place, and is requeued only if a node is broken."""
+    """Return the loss of a job that restarts in place unless a node is broken."""
     new_job = assumed.delay + assumed.queue + assumed.start
     restart = assumed.broken * new_job + (1 - assumed.broken) * assumed.again
     return restart_loss(nodes, assumed, assumed.detection + restart)
 
 
 def spares_loss(nodes: int, assumed: Assumptions, spares: int) -> float:
-    """Return the loss of a job that pays for ``spares`` idle nodes, and stops only while more nodes are broken."""
+    """Return the loss of a job that pays for ``spares`` idle nodes."""
     can_train = sum(chance for broken, chance in _broken_nodes(nodes, assumed) if broken <= spares)
     training = 1 - restart_loss(nodes, assumed, assumed.detection + assumed.again)
     return 1 - can_train * training * nodes / (nodes + spares)
 
 
 def _broken_nodes(nodes: int, assumed: Assumptions) -> Iterator[tuple[int, float]]:
-    """Yield the likely numbers of nodes that wait for a replacement at any one time, with their probabilities."""
+    """Yield the distribution of the number of nodes that await a replacement."""
     return _poisson(assumed.failures_per_minute(nodes) * assumed.broken * assumed.queue, limit=nodes)
 
 
 def _poisson(mean: float, limit: int) -> Iterator[tuple[int, float]]:
-    """Yield the likely counts up to ``limit`` of a Poisson distribution, with their probabilities."""
+    """Yield the likely counts up to ``limit``, with their probabilities."""
     if not mean:
         yield 0, 1.0
         return
@@ -200,7 +199,7 @@ def hsdp_loss(scenario: Scenario, *, is_tuned: bool = False) -> float:
 
 
 def replica_group_loss(scenario: Scenario, *, is_tuned: bool = False) -> float:
-    """Return the loss of replica groups, including idle GPUs. If tuned, they have the best spare count."""
+    """Return the loss of replica groups, with the best spare count if tuned."""
     nodes, step = scenario.nodes, scenario.step
     ideal_seconds = step.total_compute_seconds / step.groups
     paid = (
@@ -216,7 +215,7 @@ def replica_group_failure_loss(scenario: Scenario) -> float:
 
 
 def _steps_per_second(scenario: Scenario, spares: int) -> float:
-    """Return the mean number of full batches that replica groups train per second, including failures."""
+    """Return the mean number of full batches per second, including failures."""
     nodes = scenario.nodes
     assumed = scenario.assumed
     step = scenario.step
@@ -237,7 +236,7 @@ def _steps_per_second(scenario: Scenario, spares: int) -> float:
 
 
 def _batches_per_second(scenario: Scenario, groups: int) -> float:
-    """Return the rate at which ``groups`` surviving groups train, in full batches per second."""
+    """Return the full batches per second of ``groups`` surviving groups."""
     full = scenario.step
     step = replace(full, groups=groups)
     if scenario.is_elastic:
@@ -248,7 +247,7 @@ def _batches_per_second(scenario: Scenario, groups: int) -> float:
 def break_even_nodes(
     assumed: Assumptions, batch_factor: int, *, is_tuned: bool, is_elastic: bool = False
 ) -> int | None:
-    """Return the first of `COMPARED_NODE_COUNTS` from which replica groups always lose less than HSDP, or else None."""
+    """Return the node count from which replica groups always lose less than HSDP."""
     smallest = None
     for nodes in reversed(COMPARED_NODE_COUNTS):
         scenario = Scenario(

@@ -16,7 +16,7 @@ LABEL_WIDTH = max(len(topic.value) for topic in Topic) + 2
 
 
 def render_summary(settings: Settings, training: PreflightResult) -> Iterator[str]:
-    """Yield the blockers, the labelled facts and at most one suggestion. Lines are wrapped only in a terminal."""
+    """Yield the blockers, the labelled facts and at most one suggestion."""
     estimates = list(describe_duration(settings, training))
     lines = [
         *(SummaryLine(Topic.BLOCKER, problem) for problem in training.data_problems),
@@ -34,7 +34,7 @@ def render_summary(settings: Settings, training: PreflightResult) -> Iterator[st
 
 
 def _wrap_for_terminal(text: str) -> list[str]:
-    """Wrap ``text`` to fit next to the labels, unless that would break a command or there is no terminal."""
+    """Wrap ``text`` to fit next to the labels, unless that would break a command."""
     try:
         width = os.get_terminal_size(sys.stderr.fileno()).columns - LABEL_WIDTH
     except OSError:

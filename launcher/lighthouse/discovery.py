@@ -68,7 +68,7 @@ def rank_lighthouses(
 def discover_lighthouse(
     outputs: Outputs, requested_url: str, echo: Callable[[str], None] = print, default_url: str = ""
 ) -> tuple[str, LighthouseDir]:
-    """Select the lighthouse for a run, check that it is reachable, and return its URL and directory.
+    """Select a reachable lighthouse for a run, and return its URL and directory.
 
     The lighthouse may belong to another user or be busy, because this function does not claim it.
 
@@ -106,10 +106,7 @@ def discover_lighthouse(
 
 
 def _unusable_reason(url: str) -> str:
-    """Return why the unpublished lighthouse at ``url`` cannot be used, as a message suffix, or "" if it can.
-
-    It is unusable if it is unreachable, already has replica groups, or was started by the launcher.
-    """
+    """Return why an unpublished lighthouse is unusable, as a message suffix, or ""."""
     try:
         # A lighthouse with a name was started by the launcher for runs in another outputs directory.
         is_in_use = bool(query_group_count(url) or query_name(url))
@@ -119,7 +116,7 @@ def _unusable_reason(url: str) -> str:
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """Return this user's best lighthouse that has no active run, after releasing the claim of its previous run."""
+    """Return this user's best idle lighthouse, releasing its previous run's claim."""
     for candidate in rank_lighthouses(outputs, only_own=True):
         url, folder = candidate.address.url, candidate.folder
         is_up = not (candidate.problem or folder.is_hosted() or status_problem(url))

@@ -14,7 +14,7 @@ _NUMBER = re.compile(r"(?<!\d)\d{1,6}$", re.ASCII)
 
 @functools.lru_cache(10_000)
 def parse_group_number(replica_id: str) -> int | None:
-    """Return the number (up to six digits) at the end of the name in a torchft replica ID, or None.
+    """Return the number at the end of the name in a torchft replica ID.
 
     An ID identifies one instance of a group. It is ``name:uuid``, the name alone, the name directly followed by the
     UUID (torchft before 2025-03), or a bare UUID.
@@ -38,10 +38,7 @@ class GroupNumbering:
         """Trailing numbers that do not identify a group because several names share them."""
 
     def assign_numbers(self, ids: Sequence[str]) -> list[int]:
-        """Return each quorum member's number from its name, or assign it the lowest free one if its name is ambiguous.
-
-        A name without a number counts as ambiguous. Assigned numbers are remembered for later calls.
-        """
+        """Return the number of each quorum member, and remember newly assigned ones."""
         # The launcher's groups (``replica_N``) are never ambiguous. One can appear twice if its previous instance died
         # just after requesting the quorum.
         count = Counter(parse_group_number(replica_id) for replica_id in ids if not replica_id.startswith("replica_"))
@@ -55,7 +52,6 @@ class GroupNumbering:
         return [self.lookup(replica_id) or 0 for replica_id in ids]
 
     def lookup(self, replica_id: str) -> int | None:
-        """Return the group number assigned to an ID or contained in its name, or None if it has no unambiguous one."""
         if replica_id in self._assigned:
             return self._assigned[replica_id]
         number = parse_group_number(replica_id)

@@ -35,7 +35,7 @@ POLL_INTERVAL_SECONDS = 1.0
 
 
 def guardian_argv(outputs: Outputs) -> list[str]:
-    """Return the command, without the run name, for a guardian that exits when this process does."""
+    """Return the command, without the run name, for a guardian tied to this process."""
     parent_flags = ["--with-parent", f"--parent={os.getpid()}"]
     return [*module_argv("launcher"), "monitor", f"--outputs={outputs.root}", "--act", *parent_flags]
 
@@ -44,7 +44,6 @@ class GuardianProcess:
     """Starts, restarts and stops the guardian (`launcher monitor --act`) of one run as a child process."""
 
     def __init__(self, command: Sequence[str], run: RunDir, log: Path) -> None:
-        """Prepare to run ``command`` with the run's name appended and its output in ``log``, without starting it."""
         self.run_is_over = False
         self.start_at = 0.0
         """Earliest time of the next start or restart, on the monotonic clock."""
@@ -54,10 +53,7 @@ class GuardianProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def ensure_running(self) -> None:
-        """Record any exit of the guardian, and (re)start it after its restart delay unless the run has finished.
-
-        An exit updates ``run_is_over`` and ``start_at``. This method does not block, so it must be called repeatedly.
-        """
+        """Start or restart the guardian when that is due. This must be called repeatedly."""
         if self._process is not None and (code := self._process.poll()) is not None:
             self._process = None
             self.run_is_over = code in RUN_OVER_EXIT_CODES
@@ -72,7 +68,6 @@ class GuardianProcess:
                 self._process = start_detached(self._command, log)
 
     def stop(self) -> None:
-        """Terminate the guardian if it is running and wait for it, killing it after `STOP_TIMEOUT_SECONDS`."""
         if self._process is not None:
             terminate_processes([self._process], STOP_TIMEOUT_SECONDS)
 
@@ -81,23 +76,20 @@ class GuardianProcess:
 
 
 def start_standalone(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    """Start a detached process that keeps the guardian of ``run`` running until the run is over."""
+    """Start a detached process that supervises the guardian until the run is over."""
     with guardian_log_path(run).open("ab") as log:
         return start_detached([*module_argv(__name__, run_code.find_code(run)), str(run.path)], log, env)
 
 
 def guardian_for_run(run: RunDir) -> GuardianProcess:
-    """Return an unstarted `GuardianProcess` that logs to the run directory."""
     return GuardianProcess(guardian_argv(Outputs(run.path.parent.parent)), run, guardian_log_path(run))
 
 
 def guardian_log_path(run: RunDir) -> Path:
-    """Return the path of the standalone guardian's log in the run directory."""
     return run.path / "guardian.log"
 
 
 def main(folder: str) -> None:
-    """Start the guardian of the run in ``folder``, and keep restarting it until it reports that the run is over."""
     remember_running_copy()
     guardian = guardian_for_run(RunDir(Path(folder)))
     while not guardian.run_is_over:

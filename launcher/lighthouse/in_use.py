@@ -13,12 +13,12 @@ from launcher.slurm.commands import Slurm
 
 
 def format_options(heartbeat_ms: int, *, act: bool) -> str:
-    """Return the options of `lighthouse up` that a lighthouse's address does not show. The result is stored."""
+    """Format the options that a lighthouse's address does not show. The result is stored."""
     return f"--heartbeat-timeout-ms {heartbeat_ms} {'--act' if act else '--no-act'}"
 
 
 def already_up_message(folder: LighthouseDir, outputs: Outputs, url: str, options: str, slurm: Slurm) -> str:
-    """Probe ``url``, and return a message if this user's reusable lighthouse in ``folder`` responds there, or else "".
+    """Return a message if this user's reusable lighthouse already responds at ``url``.
 
     Raises UsageError if that lighthouse has published other ``options``.
     """
@@ -42,7 +42,7 @@ def already_up_message(folder: LighthouseDir, outputs: Outputs, url: str, option
 
 
 def stop_warning(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
-    """Return a warning if the lighthouse in ``folder`` is running and a run may still need it, or else ""."""
+    """Return a warning if a run may still need the lighthouse."""
     address = folder.address()
     if address is None or is_known_dead(address) or not (use := describe_use(folder, outputs, slurm)):
         return ""
@@ -56,7 +56,7 @@ def stop_warning(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
 
 
 def describe_use(folder: LighthouseDir, outputs: Outputs, slurm: Slurm) -> str:
-    """Query Slurm, and return a clause that names the run that uses the lighthouse, or "" if that run is over."""
+    """Return a clause that names the lighthouse's active run, or ""."""
     number = folder.current_claim().run
     if number is None or (run := outputs.run_for_array(number)).has_ended():
         return ""

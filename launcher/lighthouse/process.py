@@ -43,11 +43,7 @@ CGROUP_FILE = Path("/proc/self/cgroup")
 
 
 def early_exit_risk(run: CommandRunner = run) -> str:
-    """Return why a background process might be killed early, or "".
-
-    The possible causes are a Slurm job, a CPU limit and logout. The logout check queries systemd's
-    ``KillUserProcesses``. Only the first reason that applies is returned.
-    """
+    """Return why a background process might be killed early, or ""."""
     if "SLURMD_NODENAME" in os.environ:
         return "this shell runs inside a Slurm job, and its processes are killed when that job ends"
 
@@ -62,11 +58,9 @@ def early_exit_risk(run: CommandRunner = run) -> str:
 
 
 def _survives_logout() -> bool:
-    """Return True if this process survives a logout.
+    """Return True if this process survives a logout despite ``KillUserProcesses``.
 
-    It must run outside the login session, and its user must have systemd lingering enabled. Surviving a logout with
-    ``KillUserProcesses`` requires both, because systemd kills everything in the login session even if lingering is
-    enabled.
+    systemd kills everything in the login session, even if lingering is enabled.
     """
     is_outside_session = "/user@" in CGROUP_FILE.read_text()
     return is_outside_session and (LINGER_DIR / getpass.getuser()).exists()
@@ -75,8 +69,7 @@ def _survives_logout() -> bool:
 def check_name_ownership(folder: LighthouseDir) -> None:
     """Check that this user may use the lighthouse directory.
 
-    Raises UsageError if it is not writable, or if another user's lighthouse is running in it. Replacing that lighthouse
-    would stop it and leave its run with a guardian that has no permission to manage the run.
+    Replacing another user's lighthouse would leave its run with a guardian that has no permission to manage the run.
     """
     is_read_only = folder.path.exists() and not os.access(folder.path, os.W_OK)
     address = None if is_read_only else folder.address()
@@ -91,9 +84,7 @@ def check_name_ownership(folder: LighthouseDir) -> None:
 
 
 def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
-    """Start a detached lighthouse, and return its address.
-
-    If it does not respond in time, it is terminated and an error is raised.
+    """Start a detached lighthouse, and return its address once it responds.
 
     Args:
         args: The command-line arguments, starting with ``lighthouse``. ``--detach`` is removed.
@@ -109,10 +100,7 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
 def start_supervisor(
     command: Sequence[str], folder: LighthouseDir, log_path: Path, env: Mapping[str, str] | None
 ) -> Address:
-    """Run a supervisor's ``command`` in the background.
-
-    `start_lighthouse` describes the results.
-    """
+    """Run a supervisor's ``command`` in the background, like `start_lighthouse`."""
     folder.path.mkdir(parents=True, exist_ok=True)
     with log_path.open("ab") as log:
         log_offset = log.tell()
@@ -146,16 +134,11 @@ def start_supervisor(
 
 
 def _has_wrong_address(folder: LighthouseDir, pid: int) -> bool:
-    """Return True if supervisor ``pid`` has published an address that accepts no connection."""
     address = folder.address()
     return address is not None and address.pid == pid and bool(connection_problem(address.url))
 
 
 def _unreachable_reason(folder: LighthouseDir, pid: int) -> str | None:
-    """Probe the lighthouse of supervisor ``pid``, and return its problem.
-
-    The result is None if the lighthouse is up or not yet published.
-    """
     address = folder.address()
     if address is None or address.pid != pid or not (problem := status_problem(address.url)):
         return None
@@ -166,10 +149,7 @@ def _unreachable_reason(folder: LighthouseDir, pid: int) -> str | None:
 
 
 def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
-    """Return the address that supervisor ``pid`` published.
-
-    The result is None unless the lighthouse responds there.
-    """
+    """Return the address of supervisor ``pid`` if its lighthouse responds."""
     address = folder.address()
     if address is None or address.pid != pid or folder.reachability_problem(address.url) or status_problem(address.url):
         return None
@@ -179,8 +159,7 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
     """Stop the lighthouse in ``folder``, and return whether it was running.
 
-    Its address is withdrawn, and no takeover follows. A lighthouse that a replica group hosts exits as soon as it reads
-    the withdrawal. Any other lighthouse must be on this machine, or else QueryError is raised.
+    No takeover follows. Unless a replica group hosts the lighthouse, it must be on this machine.
     """
     generation = folder.latest_generation()
     address = folder.address()
@@ -206,7 +185,7 @@ def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) 
 
 
 def terminate_supervisor(address: Address) -> None:
-    """Send a supervisor on this machine SIGTERM, and SIGKILL after a timeout. Raise KitError if it survives both."""
+    """Stop a supervisor on this machine, with SIGKILL if necessary."""
     for stop_signal in (signal.SIGTERM, signal.SIGKILL):
         if is_supervisor_alive(address):
             with contextlib.suppress(ProcessLookupError):
@@ -217,7 +196,7 @@ def terminate_supervisor(address: Address) -> None:
 
 
 def is_own_job_cancelled(env: Mapping[str, str], slurm: Slurm) -> bool:
-    """Return True if a user has cancelled the job of this process, or False if that is unknown."""
+    """Return True if a user is known to have cancelled the job of this process."""
     if "SLURM_JOB_ID" not in env:
         return False
     with absorb("check whether the lighthouse's job was cancelled", KitError):

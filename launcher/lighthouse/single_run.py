@@ -33,7 +33,7 @@ REQUEST_TIMEOUT_SECONDS = 60.0
 def start_for_run(
     outputs: Outputs, host: str, first_port: int, env: Mapping[str, str], name: str = "", flags: Sequence[str] = ()
 ) -> tuple[Address, LighthouseDir]:
-    """Start a lighthouse on the first usable port and wait until it responds, or raise KitError."""
+    """Start a lighthouse on the first usable port, and wait until it responds."""
     for port in range(first_port, first_port + PORT_SEARCH_RANGE):
         folder = LighthouseDir.for_url(outputs, format_url(host, port))
         belongs_to_other_user = folder.path.exists() and not os.access(folder.path, os.W_OK)
@@ -55,7 +55,7 @@ def start_for_run(
 
 
 def request_lighthouse(busy: Candidate, terms: TakeoverTerms, outputs: Outputs, folder: LighthouseDir) -> str:
-    """Have the supervisor of ``busy`` start a lighthouse in ``folder``, or else a takeover, and return a URL for it."""
+    """Request a lighthouse from ``busy``, or else arrange a takeover, and return a URL."""
 
     def responds() -> bool:
         address = folder.address()

@@ -67,7 +67,6 @@ def claim_lighthouse(
 
 
 def _is_usable(candidate: Candidate) -> bool:
-    """Return True if the lighthouse is reusable, and either responds or can be taken over."""
     has_slurm_commands = shutil.which("squeue") is not None  # The guardian needs them, and a container may lack them.
     can_take_over = has_slurm_commands and candidate.folder.takeover_terms() is not None
     return not candidate.address.with_run and (can_take_over or not candidate.problem)
@@ -76,7 +75,7 @@ def _is_usable(candidate: Candidate) -> bool:
 def _claim_or_request(
     candidates: list[Candidate], outputs: Outputs, array: int, method: str, slurm: Slurm
 ) -> tuple[str, LighthouseDir]:
-    """Claim the first candidate that is free, or else request a separate lighthouse for the run."""
+    """Claim the first free candidate, or else request a separate lighthouse."""
     errors: list[KitError] = []
     occupied = []
     for candidate in sorted(candidates, key=lambda each: each.folder.current_claim().run != array):
@@ -117,7 +116,7 @@ def _require_same_outputs(folder: LighthouseDir, outputs: Outputs) -> None:
 
 
 def _wait_for_heartbeat(folder: LighthouseDir) -> bool:
-    """Return True if the lighthouse's supervisor still writes heartbeats. Clock offsets do not matter."""
+    """Check that the supervisor still writes heartbeats, regardless of clock offsets."""
     if folder.address() is None:
         return False
     previous = folder.read_heartbeat()

@@ -16,7 +16,6 @@ _PROCESS_BEFORE_ERROR = re.compile(r"[^:]+: (?P<process>rank \d+ [^:]*(?:code \d
 
 
 def format_iso_time(t: float | None) -> str | None:
-    """Format a Unix time as ISO 8601 with milliseconds and the local time zone. None is passed through."""
     if t is None:
         return None
     return datetime.datetime.fromtimestamp(t).astimezone().isoformat(timespec="milliseconds")
@@ -27,12 +26,11 @@ SHOW_DATE_AFTER_SECONDS = 12 * 3600.0
 
 
 def format_time(t: float, *, date: bool = False) -> str:
-    """Format a Unix time as local time, optionally with the date."""
     return datetime.datetime.fromtimestamp(t).strftime("%Y-%m-%d %H:%M:%S" if date else "%H:%M:%S")
 
 
 def format_duration(value: float) -> str:
-    """Format seconds as in ``4.2 s``, ``3 min 05 s``, ``2 h 10 min`` or ``3 d 04 h``. Negative values count as 0."""
+    """Format seconds as in ``4.2 s``, ``3 min 05 s`` or ``3 d 04 h``."""
     if value < 59.95:
         return f"{max(0.0, value):.1f} s"
 
@@ -57,7 +55,7 @@ def format_count(count: float) -> str:
 
 
 def format_step_breakdown(seconds: Mapping[str, float]) -> str:
-    """Format a step time with the share of each phase, largest first. Phases under 1% are omitted."""
+    """Format a step time with the share of each phase, largest first."""
     total = sum(seconds.values())
     parts = sorted(seconds.items(), key=lambda part: -part[1])
     shares = [f"{name} {spent / total:.0%}" for name, spent in parts if spent >= 0.01 * total > 0]
@@ -65,7 +63,6 @@ def format_step_breakdown(seconds: Mapping[str, float]) -> str:
 
 
 def pluralize(count: int, noun: str) -> str:
-    """Format a count and a noun, as in ``2 tasks``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
@@ -75,12 +72,12 @@ def sanitize_text(text: str) -> str:
 
 
 def printable(line: str) -> str:
-    """Strip a line's ANSI codes, expand its tabs and replace other unprintable characters."""
+    """Remove or replace a line's ANSI codes and unprintable characters."""
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in strip_ansi(line).expandtabs())
 
 
 def shorten(text: str, width: int) -> str:
-    """Cut text to ``width`` at a word boundary and append an ellipsis. A word is split only if it is very long."""
+    """Cut text to ``width``, preferably at a word boundary."""
     if len(text) <= width:
         return text
     boundary = text.rfind(" ", 0, width - 1)

@@ -19,7 +19,7 @@ class PollSchedule:
     """Tracks when a started run was last polled, and when it last had an active task."""
 
     def __init__(self, run: RunDir, watcher: Watcher, *, requeue_timeout: float = 0.0) -> None:
-        """Start the schedule. A longer ``requeue_timeout`` replaces `NO_TASKS_TIMEOUT_SECONDS` until a cancellation."""
+        """Start the schedule. ``requeue_timeout`` can extend `NO_TASKS_TIMEOUT_SECONDS`."""
         self._run = run
         self._watcher = watcher
         self._requeue_timeout = requeue_timeout
@@ -36,7 +36,7 @@ class PollSchedule:
         return state.finished or self._polled_at - self._alive_at > timeout
 
     def record_poll(self) -> None:
-        """Record the end of a poll. Without a Slurm status, the tasks count as active unless the run was cancelled."""
+        """Record the end of a poll, and whether the run may still be active."""
         self._polled_at = time.monotonic()
         tasks = self._watcher.live_tasks
         may_be_active = tasks is None and not self._watcher.state.cancelled
@@ -44,6 +44,6 @@ class PollSchedule:
             self._alive_at = self._polled_at
 
     def sleep(self) -> None:
-        """Sleep until the next poll. Slow output extends the sleep, so that drawing cannot saturate a CPU."""
+        """Sleep until the next poll, and longer after slow output to limit the CPU use."""
         interval = LARGE_RUN_POLL_INTERVAL_SECONDS if self._watcher.is_large_run else POLL_INTERVAL_SECONDS
         time.sleep(max(interval, time.monotonic() - self._polled_at))

@@ -73,6 +73,6 @@ def read_current_status(run: RunDir) -> PublishedStatus | None:
 
 
 def count_log_bytes(run: RunDir) -> int:
-    """Return the size of the event files, except for those that the guardian and its lighthouse write as they exit."""
+    """Sum the event files' sizes, except those the guardian and lighthouse write on exit."""
     paths = [path for path in run.path.glob("*.*.jsonl") if not path.name.startswith("lighthouse.")]
     return sum(path.stat().st_size for path in paths)

@@ -94,11 +94,9 @@ class StatusPoller:
         self._lighthouse_silent_since = math.inf
 
     def close(self) -> None:
-        """Cancel queued Slurm queries without waiting for a running one."""
         self._executor.shutdown(wait=False, cancel_futures=True)
 
     def note_event(self, event: Event) -> None:
-        """Poll more often for a while if ``event`` is one of `FAST_POLL_EVENTS`."""
         if type(event) in FAST_POLL_EVENTS:
             self._activity_at = max(self._activity_at, min(event.t, time.time()))
 
@@ -132,7 +130,6 @@ class StatusPoller:
         return self._collect_result(wait=wait, resumed_at=resumed_at)
 
     def _collect_result(self, *, wait: bool, resumed_at: float) -> ClusterStatus | None:
-        """Store and return the pending query's result, if it is ready."""
         if self._pending_query is None or not (wait or self._pending_query.done()):
             return None
         status = self._with_state_times(self._pending_query.result())
@@ -151,14 +148,13 @@ class StatusPoller:
         return status
 
     def _with_state_times(self, status: ClusterStatus) -> ClusterStatus:
-        """Track when each task entered its state and was last suspended, and add that to ``status``."""
+        """Add the times at which each task entered its state and was last suspended."""
         if status.problem:
             return status
         previous = self._tasks
         self._tasks = {}
 
         def with_time(job: Job) -> Job:
-            """Set and remember the times of all tasks of the job's group."""
             before = previous.get(job.name) or replace(job, state_since=status.queried_at)
             was_suspended = "SUSPENDED" in (before.state, job.state)
             self._tasks[job.name] = replace(

@@ -34,10 +34,9 @@ RECOVERY_ACTIONS = {1: "a reset", 2: "a node reboot", 6: "a bus reset", 7: "a no
 
 
 def visible_gpus(nvml: Any) -> list[int]:
-    """Return the GPU indices that CUDA_VISIBLE_DEVICES selects.
+    """Return the GPU indices that CUDA_VISIBLE_DEVICES selects, without MIG slices.
 
-    MIG slices are excluded. An unset or empty variable selects all GPUs. The variable may list GPUs by index or by UUID
-    prefix. Indices are returned without checking that they exist.
+    An empty variable selects all GPUs. The indices may not exist.
     """
     names = _cuda_visible_devices()
     if names and all(name.isdecimal() for name in names):
@@ -65,9 +64,7 @@ def count_mig_slices() -> int:
 def health_problem(nvml: Any, ranks: int) -> str | None:
     """Return why this node's GPUs cannot run ``ranks`` ranks, or None if they are healthy.
 
-    It checks the number of GPUs, their free memory and hardware faults, and whether a GPU has fewer active NVLinks than
-    another. It waits briefly for memory to be freed. NVMLError is raised if NVML cannot be initialized. With 0 ranks,
-    it checks only for faulty hardware and tolerates a missing NVML library.
+    With 0 ranks, it checks only for faulty hardware.
     """
     try:
         nvml.nvmlInit()
@@ -90,11 +87,7 @@ def health_problem(nvml: Any, ranks: int) -> str | None:
 
 
 def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str | None:
-    """Return the first problem found on GPU ``index``, or None if there is none.
-
-    If ``needs_memory`` is true, at least half of the GPU's memory must be free. It waits up to
-    `MEMORY_RELEASE_TIMEOUT_SECONDS` for the memory to be freed. A GPU in MIG mode is not checked.
-    """
+    """Return the GPU's first problem. This may wait for its memory to be freed."""
     with ignore_errors(nvml.NVMLError):  # older GPUs do not support MIG
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))
         if is_sliced:  # further queries require administrator rights
@@ -128,10 +121,7 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str | None:
 
 
 def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
-    """Yield the state of each NVLink of a GPU: 1 for up, and 0 for down.
-
-    Any NVML error silently ends the iteration.
-    """
+    """Yield the state of each NVLink of a GPU: 1 for up, and 0 for down."""
     with ignore_errors(nvml.NVMLError):  # raised after the GPU's last link
         for link in range(nvml.NVML_NVLINK_MAX_LINKS):
             yield nvml.nvmlDeviceGetNvLinkState(nvml.nvmlDeviceGetHandleByIndex(index), link)
@@ -141,10 +131,7 @@ def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
 
 
 def sample_in_background(device: str, record: RecordEvent) -> contextlib.AbstractContextManager[None]:
-    """Return a context that samples the GPUs in a thread.
-
-    The thread passes throttling and Xid errors to ``record``. It runs only on ``cuda``.
-    """
+    """Return a context that samples the GPUs in a thread."""
     return (
         background_thread(partial(_sample_loop, record), FINAL_SAMPLE_TIMEOUT_SECONDS)
         if device == "cuda"
@@ -153,10 +140,9 @@ def sample_in_background(device: str, record: RecordEvent) -> contextlib.Abstrac
 
 
 def _sample_loop(record: RecordEvent, stop: threading.Event) -> None:
-    """Record Xid errors and throttling every 15 s.
+    """Record Xid errors and throttling periodically.
 
-    A last sample follows ``stop``. Nothing is recorded if NVML setup fails. The final sample catches a GPU error that
-    killed a rank.
+    A last sample follows ``stop``, to catch a GPU error that killed a rank.
     """
     import pynvml as nvml
 
@@ -176,21 +162,19 @@ def _sample_loop(record: RecordEvent, stop: threading.Event) -> None:
 
 
 def _register_xid_events(nvml: Any, device: Any) -> Any:
-    """Subscribe to a GPU's critical (Xid) errors, and return the NVML event set that collects them."""
+    """Return an NVML event set that collects the GPU's Xid errors."""
     errors = nvml.nvmlEventSetCreate()
     nvml.nvmlDeviceRegisterEvents(device, nvml.nvmlEventTypeXidCriticalError, errors)
     return errors
 
 
 def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: RecordEvent) -> None:
-    """Record a ``gpu`` event with the GPU's throttling reasons, or nothing if NVML cannot report them."""
     with ignore_errors(nvml.NVMLError):  # not supported by every GPU and driver
         reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
         record(GpuEvent(gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit]))
 
 
 def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: RecordEvent) -> None:
-    """Drain the GPU's pending Xid errors, and record an ``xid`` event for each one except `CLEANUP_XID`."""
     with ignore_errors(nvml.NVMLError):  # raised when no events are left
         while True:
             error = int(nvml.nvmlEventSetWait_v2(errors, 0).eventData)

@@ -26,9 +26,6 @@ PORTS_SEEN_ACTIVE: set[str] = set()
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | None:
     """Check this node's health, and return its problems or None.
 
-    The memory, InfiniBand, the disk, the GPUs and the site's script get up to 60 s each. GPUs are checked only if
-    ``device`` is ``cuda``. A timeout of the disk check or the script is not a problem.
-
     ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
     """
     import psutil  # outside the timed checks, because imports read from the shared file system
@@ -51,21 +48,19 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | N
 
 
 def check_node_for_user_command(device: str) -> tuple[str | None, str | None]:
-    """Check the node for a user's command.
+    """Return the site script's problem and the built-in checks' problems.
 
-    Returns the site script's problem and the built-in checks' problems. Each of the two values is None if there is no
-    problem. Free memory and the number of GPUs are not checked, because the command's needs are unknown. It may share
-    its GPUs with other processes of its job, and they need not be NVIDIA's.
+    Free memory and the number of GPUs are not checked, because the command's needs are unknown. It may share its GPUs
+    with other processes of its job, and they need not be NVIDIA's.
     """
     return _run_with_timeout(str(NODE_CHECK_SCRIPT), _run_check_script), check_node(device, 0, skip_script=True)
 
 
 def _run_with_timeout(name: str, check: Callable[[], str | None]) -> str | None:
-    """Run ``check``, and describe its problem or exception, or return None.
+    """Run ``check`` in a thread that is abandoned on timeout, and return its problem.
 
-    The check runs in a thread, which is abandoned after `CHECK_TIMEOUT_SECONDS`. A timeout normally counts as a
-    problem, because an unresponsive device is faulty. However, a timeout of the disk check or the site's script returns
-    None. They may be blocked on a shared file system, and then moving to another node would not help.
+    An unresponsive device is faulty. However, the disk check and the site's script may be blocked on a shared file
+    system, and then moving to another node would not help.
     """
     result = call_with_timeout(check, CHECK_TIMEOUT_SECONDS)
     if not result.done():
@@ -76,7 +71,6 @@ def _run_with_timeout(name: str, check: Callable[[], str | None]) -> str | None:
 
 
 def _check_memory(free: int, ranks: int) -> str | None:
-    """Return a problem if ``free`` bytes are less than 1 GiB per rank, otherwise None."""
     needed = MIN_BYTES_PER_RANK * ranks
     if free >= needed:
         return None
@@ -84,17 +78,12 @@ def _check_memory(free: int, ranks: int) -> str | None:
 
 
 def _check_disk() -> None:
-    """Write a small temporary file, and raise OSError if that fails."""
     with tempfile.TemporaryFile() as file:
         file.write(bytes(1 << 16))
 
 
 def _run_check_script() -> str | None:
-    """Run the site's check script, and return its failure.
-
-    The result is None if the script passes, times out or does not exist. The failure message quotes the script's last
-    line of output.
-    """
+    """Run the site's check script, and return its failure. A timeout is not a failure."""
     if not NODE_CHECK_SCRIPT.is_file():
         return None
     # The script's child processes may use the GPUs, so kill them all before `_run_with_timeout` stops waiting.
@@ -109,10 +98,9 @@ def _run_check_script() -> str | None:
 
 
 def _check_infiniband() -> str | None:
-    """Return a problem if InfiniBand links went down since an earlier call, or None.
+    """Return a problem if InfiniBand links went down since an earlier call.
 
-    Each call remembers the active links. A loss is reported only while some link is still active. A link that went down
-    before the first check may be either faulty or unused, so it is only logged.
+    A link that went down before the first check may be either faulty or unused, so it is only logged.
     """
     ports = [port for port in infiniband.read_ports() if port.is_infiniband]
     up = {port.device for port in ports if port.is_active}

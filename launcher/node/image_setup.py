@@ -46,15 +46,11 @@ EXAMPLE_IMAGE = "nvcr.io#nvidia/pytorch:26.07-py3"
 
 
 def missing_packages() -> list[str]:
-    """Return the ranks' packages, including torch, that this interpreter cannot find, regardless of version."""
     return [name for module, name in {"torch": "torch", **REQUIRED_PACKAGES}.items() if find_spec(module) is None]
 
 
 def check_torch() -> None:
-    """Exit with code 2 if the torch version is unsupported, but accept a missing torch.
-
-    With an unsupported version, the ranks would fail obscurely.
-    """
+    """Reject an unsupported torch version, with which the ranks would fail obscurely."""
     version = installed_version("torch")
     first, too_new = TORCH_VERSION_RANGE
     if version and not first <= tuple(map(int, version.split(".")[:2])) < too_new:
@@ -65,7 +61,7 @@ def check_torch() -> None:
 
 
 def exec_module(module: str, args: list[str]) -> None:
-    """Replace this process with ``python -m module``, or exit with code 2 if the image's packages are unsuitable."""
+    """Check the image's packages, and replace this process with ``module``."""
     check_torch()
     if names := missing_packages():
         fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/guides/containers.md)")
@@ -79,12 +75,12 @@ def exec_module(module: str, args: list[str]) -> None:
 
 
 def start_arguments(module: str) -> list[str]:
-    """Return the arguments with which an image's Python runs ``module`` from the run's copy, or else from the clone."""
+    """Return Python's arguments to run ``module`` from the run's copy or the clone."""
     return [str(RUNNING_COPY / START_FILE), module] if RUNNING_COPY else ["-m", module]
 
 
 def fail(message: str) -> NoReturn:
-    """Print an error and exit with code 2, which the launcher treats as fatal if the run has never trained."""
+    """Exit with code 2, which the launcher treats as fatal if the run has never trained."""
     print(f"error: {message}", file=sys.stderr)
     sys.exit(2)
 
@@ -93,12 +89,7 @@ def fail(message: str) -> NoReturn:
 
 
 def create_venv() -> None:
-    """Recreate the image's virtual environment from scratch, and install the packages that the image lacks in it.
-
-    This exits if the node is not x86-64, if torch is missing or unsupported, or if pip fails. The new environment is
-    next to the host's. `PINNED_PACKAGES` are installed in their exact versions, and all other packages come from the
-    image if it has them.
-    """
+    """Recreate the virtual environment with the packages that the image lacks."""
     if platform.machine() != "x86_64":
         fail(f"torchft is not available for this node's architecture ({platform.machine()}); use x86-64 nodes")
     if find_spec("torch") is None:
@@ -133,8 +124,7 @@ def create_venv() -> None:
 def requirements_to_install(requirements: str) -> list[str]:
     """Return the pip requirements of the ranks, given the text of ``requirements.txt``.
 
-    A package that is already installed is listed without a version, so that pip keeps it, unless it is one of
-    `PINNED_PACKAGES`.
+    An installed package that is not pinned is listed without a version, so that pip keeps it.
     """
     found = []
     for line in requirements.splitlines():
@@ -147,7 +137,6 @@ def requirements_to_install(requirements: str) -> list[str]:
 
 
 def installed_version(name: str) -> str:
-    """Return the installed version of a package, or an empty string if it is not installed."""
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:

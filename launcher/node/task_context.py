@@ -30,17 +30,14 @@ class TaskContext:
 
     @property
     def survives_node_loss(self) -> bool:
-        """Whether the task runs a user's command without torchft and has spare nodes or can train on fewer nodes."""
         manifest = self.manifest
         return not manifest.uses_torchft and manifest.min_nodes < manifest.nodes_per_group + self.settings.spare_nodes
 
     def remaining_nodes(self) -> list[str]:
-        """Return the nodes on which the task can still train, omitting lost and excluded ones.
+        """Return the nodes on which the task can still train.
 
-        A task that cannot survive node loss always gets all of `nodes`, even excluded ones.
-
-        With ``--no-kill``, a task survives the loss of nodes, which may include the launcher's own node. If the query
-        fails, the error is logged and the current nodes are assumed to remain.
+        With ``--no-kill``, a task survives the loss of nodes, which may include the launcher's own node. Any other task
+        gets all of `nodes`, even excluded ones.
         """
         nodes = list(self.nodes)
         if not self.survives_node_loss:

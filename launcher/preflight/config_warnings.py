@@ -10,11 +10,6 @@ from launcher.config.config_type import JobConfig
 
 
 def find_suspicious_values(config: JobConfig) -> Iterator[str]:
-    """Yield warnings about config values that are valid but probably unintended.
-
-    They cover weights in the tokenizer directory that the run does not load, bfloat16 weights and, unless the model is
-    a recipe, the learning rate, gradient clipping and validation interval.
-    """
     folder, checkpoint = config.model.hf_assets_path, config.checkpoint
     if not (checkpoint.initial_load_path or checkpoint.initial_load_in_hf) and has_safetensors(folder):
         yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"
@@ -34,7 +29,6 @@ def find_suspicious_values(config: JobConfig) -> Iterator[str]:
 
 
 def _learning_rate_warnings(config: JobConfig) -> Iterator[str]:
-    """Yield a warning if ``min_lr_factor`` looks like an absolute rate, or if warmup takes over half the run."""
     schedule = config.lr_scheduler
     rate, factor = config.optimizer.lr, schedule.min_lr_factor
     if 0 < factor <= rate:

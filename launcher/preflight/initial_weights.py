@@ -18,9 +18,9 @@ from launcher.run.directory import RunDir
 
 
 def initial_weights_flags(folder: Path) -> list[str]:
-    """Return flags that load the weights and any tokenizer in ``folder``, validating it unless it holds safetensors.
+    """Return the flags that load the weights and any tokenizer in ``folder``.
 
-    A missing, incomplete or corrupt checkpoint raises UsageError. Safetensors files are checked later.
+    An unusable checkpoint raises UsageError. Safetensors files are checked later.
     """
     folder = folder.absolute()
     if not hf_model.has_safetensors(folder) and (why := on_disk.checkpoint_problem(folder)):
@@ -34,10 +34,9 @@ def initial_weights_flags(folder: Path) -> list[str]:
 
 
 def fit_to_initial_weights(settings: Settings, echo: Echo) -> Settings:
-    """Return the settings with the flags that the initial weights require, and print a note for each.
+    """Return the settings with the flags that the initial weights require.
 
-    Tied embeddings are turned off if the weights have a separate output layer, which tying would discard. A tokenizer
-    that no longer exists is replaced with the checkpoint's. The settings of user code are returned unchanged.
+    Tying the embeddings would discard a separate output layer.
     """
     if settings.kind.is_user_code or not _has_initial_load_path(settings):
         return settings
@@ -57,7 +56,7 @@ def fit_to_initial_weights(settings: Settings, echo: Echo) -> Settings:
 
 
 def module_flags(settings: Settings) -> list[str]:
-    """Return the launcher's default flags, without which a config with LocalSGD or DiLoCo fields does not parse."""
+    """Return the flags without which a LocalSGD or DiLoCo config does not parse."""
     return list(defaults.default_flags(settings.flags, titan_config.load_toml(settings.config)))
 
 
@@ -69,7 +68,7 @@ def _has_untied_head(folder: Path) -> bool:
 
 
 def _replace_missing_tokenizer(config: Any, checkpoint: Path) -> Path | None:
-    """If the configured tokenizer is missing, return a directory with the one in a run's checkpoint, or else None.
+    """Find a copy of the checkpoint's tokenizer if the configured one is missing.
 
     A dataset's copy is preferred, because it is likely to exist for longer than the checkpoint.
     """
@@ -86,7 +85,6 @@ def _replace_missing_tokenizer(config: Any, checkpoint: Path) -> Path | None:
 
 
 def _has_initial_load_path(settings: Settings) -> bool:
-    """Return True if a flag or the config file sets ``checkpoint.initial_load_path``."""
     if "checkpoint.initial_load_path" in fields_set_by(settings.flags):
         return True
     in_file = titan_config.load_toml(settings.config) if settings.config.is_file() else {}

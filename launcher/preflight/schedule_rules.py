@@ -18,7 +18,7 @@ FIELD = "training.batch_schedule"
 
 
 def schedule_flags(settings: Settings, configured: str) -> list[str]:
-    """Return the flag that replaces the ``configured`` or inherited schedule with the setting, if one is needed."""
+    """Return any flag that is needed to replace ``configured`` with the setting."""
     is_set = "batch_schedule" in settings.model_fields_set
     applies = settings.kind is RunKind.BUILTIN_TRAINER or settings.batch_schedule == FIXED
     return (
@@ -27,7 +27,6 @@ def schedule_flags(settings: Settings, configured: str) -> list[str]:
 
 
 def find_method_problems(text: str, settings: Settings, method: str) -> Iterator[str]:
-    """Yield an error if the schedule ``text`` is not fixed although each replica group reads its own samples."""
     if text != FIXED and (method in SEMI_SYNC or settings.kind is not RunKind.BUILTIN_TRAINER):
         what = method if method in SEMI_SYNC else settings.kind.value
         yield (
@@ -37,7 +36,7 @@ def find_method_problems(text: str, settings: Settings, method: str) -> Iterator
 
 
 def check_schedule(text: str, full: int, initial_step: int) -> None:
-    """Raise UsageError unless ``text`` is a policy, or a schedule that covers the first step and fits ``full``."""
+    """Raise UsageError if the run cannot follow the schedule ``text``."""
     try:
         schedule = BatchSchedule.parse(text, full)
     except ValueError as error:

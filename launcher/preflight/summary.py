@@ -38,14 +38,12 @@ class SummaryLine(NamedTuple):
 
 
 def describe_model(config: JobConfig, settings: Settings, parameters: int) -> str:
-    """Name the model and its config file, with the parameter count if it is known."""
     name = config.model.name if ":" in config.model.name else f"{config.model.name} {config.model.flavor}"
     size = f", {parameters:,} parameters" if parameters else ""
     return f"{name}{size} ({settings.config})"
 
 
 def describe_resources(settings: Settings, method: str) -> str:
-    """Describe the number and size of the replica groups."""
     groups, nodes = settings.replicas, settings.nodes_per_replica
     ranks = settings.local_world_size * nodes
     unit = "GPU" if settings.device == "cuda" else "CPU rank"
@@ -55,7 +53,6 @@ def describe_resources(settings: Settings, method: str) -> str:
 
 
 def describe_checkpoints(config: JobConfig, settings: Settings, parameters: int) -> str:
-    """Describe how often the run saves, and how much disk space that takes if the model's size is known."""
     if not config.checkpoint.enable:
         return "off, so the weights will be lost when the run ends: add `-- --checkpoint.enable`"
     kept = config.checkpoint.keep_latest_k

@@ -34,9 +34,7 @@ def launch_ranks(
 ) -> Iterator[list[NodeRanks]]:
     """Start the ranks and kill them on exit, yielding a handle per node.
 
-    This node's handle comes first. With a container image, srun starts this node's ranks too. Otherwise, they start
-    only after the wait for srun to reach the other nodes. ``on_unresponsive`` is called with each node that does not
-    confirm the kill.
+    This node's handle comes first. ``on_unresponsive`` is called with each node that does not confirm the kill.
     """
     Path(spec.folder).mkdir(parents=True, exist_ok=True)
     local = None if spec.image else ranks_class(spec)
@@ -59,11 +57,9 @@ def launch_ranks(
 
 
 def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
-    """Return the ranks' failures, an empty list if all ranks succeeded, or None if they are still running.
+    """Wait about ``seconds``, and return the failures with the likeliest root cause first.
 
-    This waits up to about ``seconds``. A failure on one node is returned even if other nodes are still running. The
-    likeliest root cause comes first. Unless a rank was killed, the other nodes get up to
-    `FAILURE_REPORT_TIMEOUT_SECONDS` more to report their failures.
+    Without failures, the result is [] if all ranks succeeded, and None if some still run.
     """
     results = [handle.poll(seconds) for handle in handles]
     is_running = None in results
@@ -86,7 +82,6 @@ def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure]
 
 
 def _merge_failures(results: Sequence[list[Failure] | None]) -> list[Failure]:
-    """Concatenate the results of the nodes. A node whose ranks are still running has None."""
     failures: list[Failure] = []
     for result in results:
         failures += result or []
@@ -97,8 +92,6 @@ def inspect_all_ranks(
     handles: Sequence[NodeRanks], *, with_stacks: bool = True, is_last: bool = False
 ) -> list[RankSnapshot]:
     """Inspect all nodes in parallel, and return snapshots in rank order.
-
-    With ``is_last``, stopped ranks are resumed.
 
     Args:
         with_stacks: Whether to include stack traces.

@@ -53,7 +53,7 @@ def _cancel_pending_tasks(context: TaskContext) -> None:
 
 
 def requeue_to_clear_oom_state(context: TaskContext, env: Mapping[str, str], oom_kills_before: int) -> bool:
-    """Requeue a finished task if an earlier OOM kill would block a dependent job, and return True if it was requeued.
+    """Requeue a finished task if an earlier OOM kill would block a dependent job.
 
     Slurm would record the task as OUT_OF_MEMORY, so an ``afterok`` dependency would never be satisfied. The requeued
     task finds the run finished and exits with 0.

@@ -83,15 +83,12 @@ class LighthouseLink:
                     connection.shutdown(socket.SHUT_RDWR)
 
     def _probe(self) -> bool:
-        """Open and close a connection, and return True if that succeeded."""
         connection = self.connect()
         if connection is not None:
             connection.close()
         return connection is not None
 
     def start_polling(self, until: Callable[[], bool]) -> None:
-        """Call `poll` in a background thread until ``until`` holds or the link is closed."""
-
         def poll_forever() -> None:
             pause = threading.Event()
             while not pause.wait(POLL_INTERVAL_SECONDS):  # A hosted lighthouse would die with this thread.
@@ -111,7 +108,7 @@ class LighthouseLink:
                 self._probe()  # The ranks may have exited, so that nothing else would end the outage.
 
     def is_host(self) -> bool:
-        """Return True if this task started the run's latest lighthouse, even if that has exited with the run."""
+        """Return True if this task started the latest lighthouse, even if that has exited."""
         return self._outages.is_host()
 
     def is_takeover_pending(self) -> bool:

@@ -74,7 +74,7 @@ class OutageHandler:
             marker.unlink(missing_ok=True)
 
     def handle(self, failing_since: float) -> None:
-        """Take the next action in an outage that started at this monotonic time, or raise KitError or OSError."""
+        """Take the next action in an outage that started at this monotonic time."""
         # The generation is read first, so that any later stop or start defeats the takeover.
         generation = self._folder.latest_generation()
         previous = self._folder.latest_election()
@@ -120,7 +120,7 @@ class OutageHandler:
         return False
 
     def _take_over(self, generation: int, terms: TakeoverTerms, *, is_handover: bool) -> None:
-        """Start the successor of ``generation``, and send an alert unless another group's task just handed over."""
+        """Start the successor of ``generation`` on this node."""
         node, node_address = self._context.nodes[0], self._context.settings.node_address
         self.is_starting = True
         try:
@@ -142,7 +142,7 @@ class OutageHandler:
             self._send(self._context.run, message)
 
     def is_host(self) -> bool:
-        """Return True if no lighthouse has started since the one that this launcher started, and no user stopped it."""
+        """Return True if this launcher started the latest lighthouse, and no user stopped it."""
         if self._hosted is None or self._folder.takeover_terms() is None:
             return False
         address = self._folder.address()
@@ -150,13 +150,11 @@ class OutageHandler:
         return address == self._hosted or has_exited
 
     def stop_hosting(self) -> None:
-        """Stop the lighthouse that this launcher started, if it still runs."""
         if self._hosted is not None:
             with absorb("stop the lighthouse", KitError):
                 terminate_supervisor(self._hosted)
 
     def _alert_unless_handled(self, generation: int) -> None:
-        """Send the alert, unless the run has ended, its guardian has survived, or another launcher has sent it."""
         run, node = self._context.run, self._context.nodes[0]
         marker = run.outage_marker(generation)
         if exists_in_listing(marker) or run.has_ended() or is_guardian_running(run, GUARDIAN_TIMEOUT_SECONDS):

@@ -51,5 +51,4 @@ class Recovery:
 
 
 def is_clean_exit(failure: Failure | None) -> bool:
-    """Return True if the ranks succeeded, or exited because they were requested to."""
     return failure is None or failure.ending.cause is Cause.KILL_REQUEST

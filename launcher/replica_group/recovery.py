@@ -24,7 +24,7 @@ BuildRecord = Callable[[Attempt, Failure, int], FailureRecord]
 def apply_restart_policy(
     attempt: Attempt, failure: Failure, build_record: BuildRecord, *, can_requeue: bool
 ) -> Recovery:
-    """Choose the next action after a failure, and add the failure to the group's history on disk."""
+    """Choose the next action after a failure, and store the failure."""
     context = attempt.context
     settings = context.settings
     lease_dir = context.run.lease_dir(context.replica)
@@ -52,7 +52,6 @@ def apply_restart_policy(
 
 
 def report_recovery(attempt: Attempt, recovery: Recovery) -> None:
-    """Log a failure and the next action, and record both in an ``exit`` event."""
     failure = recovery.failure
     decision = recovery.decision
     gives_up = decision.next is Next.NEVER

@@ -13,11 +13,7 @@ POSSIBLE_NETWORK_CAUSES = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
 
 
 def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
-    """Return advice on what simpler setup to try after a failure with ``cause``, or "" if there is none.
-
-    The advice is to use TCP, to use one replica group, or to check the GPUs. It is given only after a crash, a hang or
-    an unknown failure, and never for user code or for a single group on CPUs.
-    """
+    """Suggest a simpler setup to try after a failure, or return ""."""
     if manifest.kind.is_user_code or cause not in POSSIBLE_NETWORK_CAUSES:
         return ""
     is_on_gpus = manifest.hardware.get("device", "cuda") == "cuda"

@@ -27,7 +27,7 @@ def variables_to_record(env: Mapping[str, str], *, is_in_config: bool) -> dict[s
 
 
 def variables_for_resume(recorded: Mapping[str, str], env: Mapping[str, str]) -> dict[str, str]:
-    """Return the defaults with which a resume of the user's own run keeps using W&B. A choice in ``env`` wins."""
+    """Return the defaults with which a resume of the user's own run keeps using W&B."""
     if is_disabled(env):
         return {}
     variables = dict(recorded)
@@ -41,7 +41,7 @@ def variables_for_resume(recorded: Mapping[str, str], env: Mapping[str, str]) ->
 
 
 def variables_for_monitor(recorded: Mapping[str, str], env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables with which a monitor logs to the same project as the run's replica groups."""
+    """Return the variables with which a monitor logs to the run's project."""
     variables = project_variables(recorded)
     # A key in the environment is never sent to a server that only the manifest names.
     has_own_choice = is_enabled(env) or is_disabled(env) or _has_key(env)
@@ -51,7 +51,7 @@ def variables_for_monitor(recorded: Mapping[str, str], env: Mapping[str, str]) -
 
 
 def describe_conflict(recorded: Mapping[str, str], env: Mapping[str, str]) -> str | None:
-    """Return the choice in ``env`` that keeps a monitor's data from the run's W&B project, if there is one."""
+    """Return any choice in ``env`` that keeps a monitor's data from the run's project."""
     if recorded and is_disabled(env):
         return "W&B disabled"
     if recorded.get("WANDB_MODE") != "online":
@@ -64,7 +64,6 @@ def describe_conflict(recorded: Mapping[str, str], env: Mapping[str, str]) -> st
 
 
 def lacks_login(env: Mapping[str, str]) -> bool:
-    """Return True if W&B is set to log online, but has no key."""
     if _has_key(env):
         return False
     is_online = is_enabled(env) and not is_offline(env)
@@ -78,7 +77,6 @@ def login_command(env: Mapping[str, str]) -> str:
 
 
 def missing_login_warning(env: Mapping[str, str]) -> str | None:
-    """Return a warning for the plan of a run that uses W&B without a key."""
     if not lacks_login(env):
         return None
     return (
@@ -96,5 +94,4 @@ def project_variables(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def _url_without_login(env: Mapping[str, str]) -> str:
-    """Return the server's URL without any user name and password, or "" for the default server."""
     return re.sub(r"//[^/]*@", "//", server_url(env)).rstrip("/")

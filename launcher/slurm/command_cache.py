@@ -63,9 +63,7 @@ class CommandCache:
         """Unix time at which the oldest result used so far was queried. Cached permanent errors do not count."""
 
     def __call__(self, argv: Sequence[str]) -> CompletedProcess[str]:
-        """Return a cached result, waiting if another process is running the command, or run it and cache any outcome.
-
-        If the cache is unusable, the command is run without it.
+        """Return a cached result, or run the command and cache its outcome.
 
         Raises:
             QueryError: The command could not be run or timed out, here or in the process that cached the result.
@@ -83,7 +81,6 @@ class CommandCache:
         return CompletedProcess(argv, result.returncode, result.stdout, result.stderr)
 
     def _ensure_cache_dir(self) -> Path:
-        """Create and return this user's private cache directory. Raises OSError if it is unusable."""
         folder = CACHE_ROOT / f"tft-answers-{os.geteuid()}"
         with contextlib.suppress(FileExistsError):
             folder.mkdir(mode=0o700)

@@ -56,7 +56,7 @@ EXCLUSIVE_FLAGS = {
 
 
 def sbatch_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the sbatch flags for a job's current requests, except for its node count and excluded nodes.
+    """Rebuild a job's sbatch flags, except for its node count and excluded nodes.
 
     The last flag is always ``--gpus-per-node``, with an empty value if the job has no GPUs per node.
     """
@@ -64,7 +64,7 @@ def sbatch_flags(job: Mapping[str, str]) -> list[str]:
 
 
 def _scheduling_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the flags of `SBATCH_FLAG_BY_FIELD`, without a negative ``--nice``, which requires an administrator."""
+    """Rebuild the scheduling flags. A negative ``--nice`` would require an administrator."""
     # sbatch cannot parse the UTC offset that the launcher has scontrol print.
     job = {**job, "Deadline": re.sub(r"(?<=:\d\d)[+-]\d{4}$", "", job.get("Deadline", "N/A"))}
     flags = [f"{flag}={job[field]}" for field, flag in SBATCH_FLAG_BY_FIELD.items() if _is_requested(job, field)]
@@ -78,7 +78,7 @@ def resource_flags(job: Mapping[str, str], script: str = "") -> list[str]:
 
 
 def _in_megabytes(flag: str) -> str:
-    """Convert a size such as ``--mem=2.50G``, which scontrol prints and sbatch rejects, and leave other flags alone."""
+    """Convert a size such as ``--mem=2.50G``, which scontrol prints and sbatch rejects."""
     match = re.fullmatch(r"(--mem|--mem-per-cpu|--tmp)=(\d+\.\d+)([MGTP])", flag)
     return f"{match[1]}={round(float(match[2]) * 1024 ** 'MGTP'.index(match[3]))}M" if match else flag
 
@@ -103,7 +103,6 @@ def _sharing_flags(job: Mapping[str, str]) -> list[str]:
 
 
 def _cpu_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the flag for the job's CPUs per GPU or per task, if it has one."""
     if match := re.search(r"gpu[:=](\d+)", job.get("CpusPerTres", "")):
         return [f"--cpus-per-gpu={match[1]}"]
     cpus = job.get("CPUs/Task", "1")
@@ -124,7 +123,6 @@ def _memory_flags(job: Mapping[str, str], script: str) -> list[str]:
 
 
 def _gres_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the flags for the job's GPUs and other generic resources."""
     # Depending on the Slurm version, an entry is "gres:gpu:8", "gres/gpu:8" or "gres/gpu=8".
     per_job, per_node = (
         [re.sub("^gres[:/]", "", entry).replace("=", ":") for entry in job.get(field, "").split(",") if entry]
@@ -138,7 +136,7 @@ def _gres_flags(job: Mapping[str, str]) -> list[str]:
 
 
 def with_current_requests(flags: Sequence[str], job: Mapping[str, str], defaults: str) -> list[str]:
-    """Return the ``flags`` with which a job was submitted, overridden by its fields in `SBATCH_FLAG_BY_FIELD`.
+    """Override the submitted ``flags`` with the job's current requests.
 
     Args:
         defaults: Text that mentions the flags which apply in addition to ``flags``, such as the job script. A
@@ -159,20 +157,19 @@ def with_current_requests(flags: Sequence[str], job: Mapping[str, str], defaults
 
 
 def with_hidden_requests(flags: Sequence[str], command_line: str) -> list[str]:
-    """Return ``flags`` with the features and the memory that an sbatch command line requests, if it has any."""
+    """Add the features and the memory that an sbatch command line requests."""
     values = {flag: _last_value(flag, command_line) for flag in ("--constraint", "--prefer", *MEMORY_FLAGS)}
     kept = job_script.without_flags(flags, MEMORY_FLAGS if any(map(values.get, MEMORY_FLAGS)) else ())
     return [*kept, *(f"{flag}={value}" for flag, value in values.items() if value)]
 
 
 def _last_value(flag: str, text: str) -> str:
-    """Return the last value that ``text`` gives a flag, without quotes, or "" if there is none."""
     values: list[str] = re.findall(rf"\s{flag}[= ](\S+)", re.sub(r"\s-C ?", " --constraint=", text))
     return values[-1].strip("'\"") if values else ""
 
 
 def within_partition_limit(job: Mapping[str, str], max_time: str, *, has_own_limit: bool) -> dict[str, str]:
-    """Return a job's fields without an extension of its time limit beyond ``max_time``, the limit of its partition.
+    """Remove an extension of the job's time limit beyond its partition's ``max_time``.
 
     Slurm accepts a copy of such a job, but never starts it. The field is omitted if the job's flags include their own
     limit, and is otherwise reduced to ``max_time``.
@@ -185,11 +182,10 @@ def within_partition_limit(job: Mapping[str, str], max_time: str, *, has_own_lim
 
 
 def allows_placement(slurm: Slurm, job: Mapping[str, str], flag: str) -> bool:
-    """Return True unless a job's reservation, node list or constraint conflicts with an additional sbatch flag.
+    """Query whether a job's placement restrictions allow an additional sbatch flag.
 
-    Only a job with such a restriction is tested, with ``sbatch --test-only``. If Slurm rejects the job even without
-    ``flag``, the test is repeated without the partition and the time limit, which the site may have set. Raises
-    QueryError if Slurm is unreachable.
+    If Slurm rejects the job even without ``flag``, the test is repeated without the partition and the time limit, which
+    the site may have set.
     """
     if not any(field in job for field in PLACEMENT_FIELDS):
         return True
@@ -202,7 +198,7 @@ def allows_placement(slurm: Slurm, job: Mapping[str, str], flag: str) -> bool:
 
 
 def allows_exclusion(slurm: Slurm, task: str, nodes: Collection[str]) -> bool:
-    """Query whether a task's reservation, node list or constraint leaves it enough nodes if it excludes ``nodes``.
+    """Query whether a task's placement restrictions allow it to exclude ``nodes``.
 
     ``scontrol update`` accepts an exclusion that leaves no node, and the task then waits forever.
     """

@@ -24,7 +24,7 @@ CONFLICTING_FLAGS = {
 
 
 def conflicting_flags(flags: Sequence[str], env: Mapping[str, str]) -> set[str]:
-    """Return the names of the launcher's default sbatch flags that ``flags`` or ``SBATCH_`` variables rule out.
+    """Return the default sbatch flags that ``flags`` or ``SBATCH_`` variables rule out.
 
     sbatch would reject these flags, or let them override the user's variable.
     """
@@ -35,7 +35,6 @@ def conflicting_flags(flags: Sequence[str], env: Mapping[str, str]) -> set[str]:
 
 
 def flag_of_variable(name: str) -> str:
-    """Return the sbatch flag that a variable such as ``SBATCH_MEM_PER_CPU`` is named after."""
     return f"--{name.removeprefix('SBATCH_').lower().replace('_', '-')}"
 
 
@@ -54,7 +53,7 @@ def directive_pattern(names: Collection[str]) -> str:
 
 
 def without_directives(text: str, names: Collection[str]) -> str:
-    """Return a job script without the ``#SBATCH`` lines of the flags in ``names``, which must not be empty."""
+    """Remove the ``#SBATCH`` lines of ``names``, which must not be empty."""
     return "".join(line for line in text.splitlines(keepends=True) if not re.search(directive_pattern(names), line))
 
 
@@ -70,10 +69,9 @@ def path_in(directory: Path, script: str) -> Path:
 
 @contextlib.contextmanager
 def script_without_flags(path: str, folder: str | None, names: Collection[str], prefix: str = "") -> Iterator[str]:
-    """Yield a temporary path to a job script that omits the ``#SBATCH`` lines of the flags in ``names``.
+    """Yield the path of a job script without the ``#SBATCH`` lines of ``names``.
 
-    The name of the temporary directory starts with ``prefix``. Without ``names`` and ``prefix``, ``path`` itself is
-    yielded. A relative ``path`` is resolved against ``folder``.
+    ``prefix`` starts the name of its temporary directory.
     """
     if not names and not prefix:
         yield path

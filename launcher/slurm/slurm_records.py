@@ -75,7 +75,7 @@ class Job:
 
     @property
     def group_tasks(self) -> tuple[Job, ...]:
-        """This task and all other listed tasks of its replica group, starting with the most advanced."""
+        """All listed tasks of this replica group, starting with the most advanced."""
         return self, *self.duplicates, *self.ended
 
     def will_run(self, queried_at: float) -> bool:
@@ -91,17 +91,15 @@ class Job:
 
     @property
     def is_active(self) -> bool:
-        """Whether the job has not yet reached a final state. Pending and completing jobs count as active."""
         return self.state not in FINAL_STATES
 
     @property
     def is_held(self) -> bool:
-        """Whether the job is pending with "held" in its reason, so that it waits until it is released."""
         return self.state == "PENDING" and "held" in self.reason.lower()
 
     @property
     def is_held_by_user(self) -> bool:
-        """Whether the job has a hold that Slurm's reason does not explain, so that a user may have set it."""
+        """Whether the job has a hold that Slurm's reason does not explain."""
         is_held_by_slurm = self.reason in (*LAUNCH_FAILED_REASONS, "BadConstraints") or self.is_held_at_requeue_limit
         return (self.has_hold or self.is_held) and not is_held_by_slurm
 
@@ -112,7 +110,7 @@ class Job:
 
     @property
     def name(self) -> str:
-        """The ID to pass to Slurm's commands: `name_override` if it is set, and otherwise ``<array job>_<index>``.
+        """The ID to pass to Slurm's commands.
 
         This is not the job name. For a job without an array, the ID is valid only if `name_override` is set.
         """
@@ -139,7 +137,6 @@ class Node:
 
     @property
     def is_up(self) -> bool:
-        """Whether the node is in service, as opposed to down, draining, booting, powered off or in maintenance."""
         return not re.match(r"down|drain|drng|fail|unk|boot|pow|maint|inval|futr|ext", self.state)
 
     @property
@@ -190,12 +187,10 @@ def count_gpus(gres: str) -> int:
 
 
 def gpu_types(gres: str) -> tuple[str, ...]:
-    """Return the sorted GPU type names in a GRES list."""
     return tuple(sorted({fields[1] for fields in _gpu_entries(gres) if len(fields) > 1 and not fields[1].isdigit()}))
 
 
 def _gpu_entries(gres: str) -> list[list[str]]:
-    """Return the colon-separated fields of each GPU entry in a GRES list."""
     items = re.sub(r"\([^)]*\)", "", gres).split(",")
     entries = [item.split(":") for item in items]
     return [fields for fields in entries if fields[0] == "gpu"]
@@ -207,7 +202,7 @@ def first_host(nodes: str) -> str:
 
 
 def merge_by_index(tasks: Iterable[Job]) -> list[Job]:
-    """Return the task that ranks highest by `_precedence` for each array index, with the other tasks inside it."""
+    """Return the most advanced task of each array index, with the others inside it."""
     by_index: dict[int | None, list[Job]] = {}
     for job in tasks:
         by_index.setdefault(job.task, []).append(job)
@@ -224,11 +219,7 @@ def merge_by_index(tasks: Iterable[Job]) -> list[Job]:
 
 
 def _precedence(job: Job) -> tuple[int, float]:
-    """Return a sort key that is highest for the task that best represents its replica group.
-
-    From lowest to highest, the order is: cancelled while queued, ended or completing, pending, and running. In a tie,
-    the task that was added last ranks highest.
-    """
+    """Return a sort key that is highest for the task that best represents its replica group."""
     if job.state == "CANCELLED" and not job.node:  # A replacement that was never needed.
         return 0, job.added_at
     # A replaced task can stay COMPLETING after its successor has exited.
@@ -238,7 +229,6 @@ def _precedence(job: Job) -> tuple[int, float]:
 
 
 def validate_task_name(task: str) -> str:
-    """Return ``task`` if it has the form ``<job>`` or ``<job>_<index>``, and raise ValueError otherwise."""
     if not re.fullmatch(r"\d+(_\d+)?", task):
         raise ValueError(f"invalid job ID: {task!r}")
     return task
@@ -258,7 +248,6 @@ def parse_jobs(output: str) -> list[Job]:
 
 
 def _parse_job(parts: Sequence[str]) -> Job:
-    """Convert the fields of `SQUEUE_FORMAT` to a job, mapping held and expedited states to PENDING."""
     job_id, array, task, state, node, start, reservation, partition, reason, priority, end, excluded, command = parts
     # These are all forms of pending: held after a requeue, held after its reservation was deleted, or expedited.
     if state in ("REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT", "EXPEDITING"):
@@ -298,13 +287,12 @@ def parse_fields(record: str) -> dict[str, str]:
 
 
 def is_compatible_node(node: Node, own: Node) -> bool:
-    """Return True if ``node`` has the same GPU types as ``own``, at least as many GPUs, and a partition in common."""
     shares_partition = bool(set(node.partitions) & set(own.partitions))
     return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and shares_partition
 
 
 def is_preempted(job: Mapping[str, str]) -> bool:
-    """Return True if the fields of ``scontrol show job`` show a preemption since the job's latest start."""
+    """Return True if the job was preempted since its latest start."""
     preempted_at = time_in(job.get("PreemptTime", ""))
     started_at = time_in(job.get("StartTime", ""))
     return preempted_at is not None and started_at is not None and preempted_at >= started_at

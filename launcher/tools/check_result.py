@@ -25,6 +25,5 @@ class CheckResult:
     """True if the command's options omit the check, so that its "unknown" status does not affect the exit code."""
 
     def __str__(self) -> str:
-        """Format the result as a report line, followed by a line of advice unless the status is "ok"."""
         text = f"{self.status:<8} {self.check}: {self.message}"
         return f"{text}\n{'':<8} -> {self.advice}" if self.advice and self.status != OK else text

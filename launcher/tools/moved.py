@@ -20,7 +20,7 @@ SHEBANG_TEMPLATE = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
 
 
 def old_path(environment: Path) -> Path:
-    """Source the virtual environment's activate script in bash, and return the VIRTUAL_ENV path stored in it."""
+    """Return the path that is stored in the environment's activate script."""
     # The script that uv writes exits if its own path is $0.
     command = ["bash", "-c", 'source "$1" && echo "$VIRTUAL_ENV"', "bash", str(environment / "bin/activate")]
     return Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
@@ -37,10 +37,7 @@ def files_to_rewrite(environment: Path) -> Iterator[Path]:
 
 
 def relocate_environment(environment: Path) -> bool:
-    """Rewrite old paths in a moved environment's scripts and path files, and return False if it has not moved.
-
-    Symbolic links and binary files are skipped.
-    """
+    """Rewrite the environment's old paths, and return False if it has not moved."""
     old = old_path(environment)
     if old.exists() and old.samefile(environment):
         return False
@@ -59,11 +56,9 @@ def relocate_environment(environment: Path) -> bool:
 
 
 def with_new_path(text: str, old: Path, environment: Path, *, is_activation: bool) -> str:
-    """Return ``text`` with the clone's old path replaced by its new path.
+    """Replace the clone's old path with its new path, which may contain spaces.
 
-    These paths are the parents of ``old`` and ``environment``, the virtual environment's old and new location. So that
-    the new path may contain spaces, a shebang is rewritten with `SHEBANG_TEMPLATE`, and the path is quoted in an
-    activate script (``is_activation``).
+    These paths are the parents of ``old`` and ``environment``, the virtual environment's old and new location.
     """
     shebang = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
     text = shebang.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)

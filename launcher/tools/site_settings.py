@@ -40,10 +40,9 @@ class Weakness:
 
 
 def find_weaknesses(config: Mapping[str, str]) -> Iterator[Weakness]:
-    """Yield the known weaknesses in parsed `scontrol show config` output, treating a missing key as harmless.
+    """Yield the known weaknesses in parsed `scontrol show config` output.
 
-    The rules cover JobRequeue, PrivateData, KillWait, OOMKillStep and the requeue delay. A key that this Slurm version
-    lacks is assumed to have its default value.
+    A key that this Slurm version lacks is assumed to have its default value.
     """
     if config.get("JobRequeue", "").lower() in ("0", "no"):
         yield Weakness(

@@ -14,7 +14,6 @@ RECENT_EVENTS_BYTES = 4 << 20
 
 
 def record_event(path: Path, event: Event, *, replica: int, attempt: int = OMITTED, host: str = OMITTED) -> None:
-    """Append an event to ``path``. Write errors are logged, not raised."""
     try:
         append_events(path, event.with_source(replica=replica, attempt=attempt, host=host))
     except OSError as error:
@@ -22,5 +21,5 @@ def record_event(path: Path, event: Event, *, replica: int, attempt: int = OMITT
 
 
 def read_recent_events(events: Path) -> list[Event]:
-    """Return the events in the last 4 MiB of an event log, from any attempt, or [] if it is unreadable."""
+    """Return the events at the end of an event log, from any attempt."""
     return list(read_events(read_last_bytes(events, RECENT_EVENTS_BYTES)))

@@ -23,7 +23,6 @@ class Port(NamedTuple):
 
 
 def read_ports() -> Iterator[Port]:
-    """Yield this node's ports, skipping those whose state cannot be read."""
     for folder in sorted(SYSFS_DIR.glob("*/ports/*")):
         with contextlib.suppress(OSError):  # Not every device provides these files.
             is_active = "ACTIVE" in (folder / "state").read_text()
@@ -32,5 +31,4 @@ def read_ports() -> Iterator[Port]:
 
 
 def active_devices() -> set[str]:
-    """Return the names of the InfiniBand and RoCE devices that have an active port."""
     return {port.device for port in read_ports() if port.is_active}

@@ -32,7 +32,7 @@ def is_driver_hung() -> bool:
 
 
 def query_driver(query: Callable[[Any], T]) -> T:
-    """Initialize NVML in a thread, call ``query`` with the pynvml module, and return the result.
+    """Call ``query`` with the initialized pynvml module, in a thread with a timeout.
 
     Raises:
         DriverError: NVML returned an error.

@@ -44,5 +44,4 @@ _ADVICE_BY_XID = {number: advice for advice, numbers in _XIDS_BY_ADVICE.items() 
 
 
 def xid_advice(xid: int) -> XidAdvice:
-    """Return the recommended response to an Xid, which is a GPU reset for any Xid that is not listed."""
     return _ADVICE_BY_XID.get(xid, XidAdvice.RESET)

@@ -40,7 +40,6 @@ class GroupPresence(NamedTuple):
 
     @classmethod
     def from_line(cls, line: bytes) -> GroupPresence | None:
-        """Parse a line, or return None if it is malformed."""
         match = _LINE.fullmatch(line.rstrip())
         return cls(match[1].decode(), int(match[2]), int(match[3])) if match else None
 
@@ -49,7 +48,6 @@ class PresenceConnection:
     """Keeps a connection to the lighthouse's supervisor open in a background thread, until `close` is called."""
 
     def __init__(self, url: str, replica_id: str) -> None:
-        """Start the thread that connects to ``url``."""
         parts = urllib.parse.urlsplit(url)
         self._address = parts.hostname, parts.port or 80
         self._presence = GroupPresence(replica_id)
@@ -87,7 +85,7 @@ class PresenceConnection:
             self._closed.wait(UNSUPPORTED_RETRY_INTERVAL_SECONDS if response else RETRY_INTERVAL_SECONDS)
 
     def _hold_connection(self) -> bytes:
-        """Connect, send the presence, block until the connection ends, and return the start of any response."""
+        """Block until a new connection ends, and return the start of any response."""
         with socket.create_connection(self._address, CONNECT_TIMEOUT_SECONDS) as connection:
             with self._lock:
                 if self._closed.is_set():

@@ -24,7 +24,7 @@ VALIDATION_DOCUMENTS = 50
 
 
 def build_debug_corpus(outputs: Path) -> Path:
-    """Build the debug datasets and their tokenizer unless they exist, and return the training dataset's folder."""
+    """Build the debug datasets once, and return the training dataset's folder."""
     training = outputs / "assets" / "debug"
     validation = outputs / "assets" / "debug_validation"
     if (validation / "python.idx").exists():  # This file is written last.
@@ -44,7 +44,7 @@ def build_debug_corpus(outputs: Path) -> Path:
 
 
 def stdlib_documents() -> list[str]:
-    """Return about 4 MB of standard library source, cut into 4,000-character documents in a fixed shuffled order."""
+    """Cut the standard library's source into documents."""
     library = Path(sysconfig.get_path("stdlib"))
     source = ""
     for path in [*sorted(library.glob("*.py")), *sorted(library.glob("*/*.py"))]:

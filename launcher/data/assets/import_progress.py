@@ -27,7 +27,7 @@ RATE_WINDOW = 20
 
 
 def record_position(chunks: Iterable[Chunk], source: Path, record: Path) -> Iterator[Chunk]:
-    """Pass on the chunks of ``source``, and regularly write the fraction that was read to ``record``."""
+    """Pass on the chunks, and regularly record how much of ``source`` was read."""
     location = os.path.realpath(source)
     recorded_at = time.monotonic()
     for chunk in chunks:

@@ -36,15 +36,12 @@ class DocumentEncoder:
     """Tokenizes training documents and adds the BOS and EOS tokens around each one."""
 
     def __init__(self, folder: Path, *, parse_special_tokens: bool = False, end_token: str | None = None) -> None:
-        """Load a tokenizer without truncation, padding or dropout, and determine its BOS and EOS, or raise UsageError.
+        """Load a tokenizer, and determine its BOS and EOS tokens.
 
         Args:
             folder: The folder that contains ``tokenizer.json``.
             parse_special_tokens: Whether to encode special tokens in the input as such instead of as plain text.
             end_token: Token appended to each document: None for the tokenizer's EOS token, or "" for no extra token.
-
-        Raises:
-            UsageError: The tokenizer is missing or invalid, ``end_token`` is unknown, or guessing the EOS token failed.
         """
         from tokenizers import Tokenizer
 
@@ -79,12 +76,7 @@ class DocumentEncoder:
         """The highest token ID plus one."""
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[tuple[list[int], bool]]:
-        """Tokenize chunks and yield ``(tokens, ends a document)``, adding BOS and EOS tokens around each document.
-
-        With ``parse_special_tokens``, a boundary token that the text already contains is not added again.
-
-        Chunks are split further if special tokens must be broken up. Raises KitError if the tokenizer rejects the text.
-        """
+        """Tokenize the chunks, and yield ``(tokens, ends a document)`` pairs."""
         for batch in _batches(self._with_boundaries(chunks)):
             texts = [text for text, _, _ in batch]
             try:
@@ -101,11 +93,7 @@ class DocumentEncoder:
                 yield tokens, ends
 
     def _with_boundaries(self, chunks: Iterable[Chunk]) -> Iterator[tuple[str, bool, bool]]:
-        """Prepare chunks for the tokenizer, and yield ``(text, starts a document, ends a document)`` for each piece.
-
-        A chunk is cut inside a special token if that is needed to encode the token as plain text. If the tokenizer
-        prepends a space to every input, one leading space is removed from each piece that continues a document.
-        """
+        """Split the chunks into ``(text, starts a document, ends a document)`` pieces."""
         starts = True
         for chunk, ends in chunks:
             parts = [chunk] if self._special_split_pattern is None else self._special_split_pattern.split(chunk)
@@ -117,16 +105,15 @@ class DocumentEncoder:
                 starts = is_last
 
     def _encode_short(self, text: str, *, added: bool = False) -> list[int]:
-        """Tokenize a short probe string, or return [] if the tokenizer cannot encode it."""
         try:
             return list(self._tokenizer.encode(text, add_special_tokens=added).ids)
         except Exception:  # The tokenizers library raises plain Exception.
             return []
 
     def _build_special_split_pattern(self) -> re.Pattern[str] | None:
-        """Return a pattern that breaks up special tokens so that they encode as plain text, or None if none is needed.
+        """Return a pattern that breaks up special tokens so that they encode as plain text.
 
-        Most tokenizers already encode them as plain text.
+        Most tokenizers need none.
         """
         added = self._tokenizer.get_added_tokens_decoder().items()
         names = [
@@ -142,8 +129,6 @@ class DocumentEncoder:
 
         Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. This also
         registers the declared BOS and EOS tokens as special.
-
-        Raises UsageError if ``end`` is not in the vocabulary, or if the EOS token must be guessed and that fails.
         """
         text = self._encode_short("a")
         with_special = self._encode_short("a", added=True)
@@ -170,28 +155,21 @@ class DocumentEncoder:
         return starts, ends
 
     def _register_special(self, name: str | None) -> list[int]:
-        """Register a token as special, adding it if it is new, and return ``[its ID]``, or [] if ``name`` is None."""
         if name is None:
             return []
         self._tokenizer.add_special_tokens([name])
         return [int(self._tokenizer.token_to_id(name) or 0)]
 
     def _user_eos_ids(self, name: str) -> list[int]:
-        """Return the ID of the ``--end-token`` in a list, or [] if it is empty. Raises UsageError if it is unknown."""
         number = self._tokenizer.token_to_id(name) if name else None
         if name and number is None:
             raise UsageError(f"--end-token {name!r} is not in the tokenizer's vocabulary")
         return [] if number is None else [number]
 
     def _special_names(self) -> list[str]:
-        """Return the text of each of the tokenizer's special tokens."""
         return [token.content for token in self._tokenizer.get_added_tokens_decoder().values() if token.special]
 
     def _guess_eos_ids(self, folder: Path) -> list[int]:
-        """Register the one special token with a common EOS name and return its ID in a list, or raise UsageError.
-
-        The error is raised unless exactly one special token is in `COMMON_EOS_TOKENS`.
-        """
         specials = self._special_names()
         ends = [name for name in COMMON_EOS_TOKENS if name in specials]
         if len(ends) != 1:
@@ -203,7 +181,6 @@ class DocumentEncoder:
 
 
 def read_boundary_token_names(folder: Path) -> dict[str, str]:
-    """Return the declared ``bos_token`` and ``eos_token`` names, or raise UsageError if a config file is unreadable."""
     by_role: dict[str, str] = {}
     for name in ("special_tokens_map.json", "tokenizer_config.json"):  # torchtitan reads only the latter, so it wins.
         path = folder / name
@@ -228,7 +205,7 @@ class TokenFileWriter:
     """
 
     def __init__(self, name: Path, encoder: DocumentEncoder) -> None:
-        """Choose the token dtype without opening any file. ``name`` is the output path without a suffix."""
+        """Prepare to write to ``name``, which is the output path without a suffix."""
         self._path_prefix = name
         self._encoder = encoder
         self._dtype_code, self._array_typecode = (8, "H") if encoder.vocab_size < UINT16_VOCAB_LIMIT else (4, "i")
@@ -239,7 +216,7 @@ class TokenFileWriter:
         """Highest token ID written so far."""
 
     def write(self, chunks: Iterable[Chunk]) -> int:
-        """Tokenize all documents, overwrite NAME.bin with them, sync it to disk, and return the number of tokens."""
+        """Tokenize all documents into NAME.bin, and return the number of tokens."""
         block, lengths = array(self._array_typecode), array("i")
         length = 0
         with open(f"{self._path_prefix}.bin", "wb") as file, self._index_draft.open("wb") as index:
@@ -261,7 +238,6 @@ class TokenFileWriter:
         return self._num_tokens
 
     def _flush(self, tokens: array[int], file: BinaryIO, lengths: array[int], index: BinaryIO) -> None:
-        """Write and empty both buffers."""
         self.max_token_id = int(np.asarray(tokens).max(initial=self.max_token_id))
         self._num_tokens += len(tokens)
         self._num_documents += len(lengths)

@@ -29,7 +29,7 @@ WORD_PATTERN = re.compile(r"[^\W\d_]+|\d+")
 
 
 def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
-    """Train a byte-level BPE tokenizer of up to ``size`` tokens, save it to ``folder``, and return its actual size."""
+    """Train and save a tokenizer of up to ``size`` tokens, and return its actual size."""
     from tokenizers import ByteLevelBPETokenizer
     from tokenizers.processors import TemplateProcessing
 
@@ -47,11 +47,7 @@ def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
 
 
 def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
-    """Train a tokenizer on ``files`` unless it already exists, and return its directory, ``folder/tokenizer``.
-
-    A tokenizer is reused if it was trained here for the same ``size``. Otherwise, UsageError is raised if the dataset
-    in ``folder`` already contains token files. Training blocks until a worker process finishes.
-    """
+    """Train the dataset's tokenizer unless it exists, and return its directory."""
     tokenizer_dir = folder / "tokenizer"
     marker = tokenizer_dir / "made-here.json"
     if (read_json(marker) or {}).get("size") == size:
@@ -74,11 +70,7 @@ def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: Re
 
 
 def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, tokenizer_dir: Path) -> int:
-    """Train a tokenizer on the start of each file, save it to ``tokenizer_dir``, and return its vocabulary size.
-
-    Each file gets an equal share of `MAX_TRAINING_CHARS`, which is reduced until the distinct words fit within
-    `MAX_UNIQUE_WORD_BYTES`.
-    """
+    """Train a tokenizer on the start of each file, and return its vocabulary size."""
     share = MAX_TRAINING_CHARS // len(files)
     while chars_at_limit := chars_until_word_limit(read_prefixes(files, reading, share)):
         share = chars_at_limit * 3 // 4 // len(files)  # Leave a margin: other files may have more distinct words.
@@ -86,7 +78,7 @@ def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, token
 
 
 def read_prefixes(files: Sequence[Path], reading: ReadOptions, share: int) -> Iterator[str]:
-    """Yield the first ``share`` characters of each file in chunks, then raise an error if any file was unusable."""
+    """Yield the first ``share`` characters of each file in chunks."""
     errors = []
     for file in files:
         remaining = share
@@ -102,10 +94,7 @@ def read_prefixes(files: Sequence[Path], reading: ReadOptions, share: int) -> It
 
 
 def chars_until_word_limit(texts: Iterable[str]) -> int:
-    """Return the number of characters after which the distinct words exceed `MAX_UNIQUE_WORD_BYTES` in total size.
-
-    Returns 0 if the texts stay within that limit.
-    """
+    """Return the character count at which the distinct words exceed their limit, or 0."""
     seen: set[str] = set()
     read = size = 0
     for text in texts:

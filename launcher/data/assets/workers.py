@@ -19,7 +19,7 @@ THREADS_VARIABLE = "RAYON_NUM_THREADS"
 
 
 def usable_cores() -> int:
-    """Return how many cores all workers together may use, given the CPU affinity and the user's limit on threads."""
+    """Return how many cores all workers together may use."""
     cores = len(os.sched_getaffinity(0))
     limit = os.environ.get(THREADS_VARIABLE, "")
     has_limit = limit.isdecimal() and int(limit) > 0
@@ -35,10 +35,9 @@ def limit_threads(threads: int) -> None:
 
 @contextlib.contextmanager
 def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
-    """Yield a pool of ``count`` processes, killing all multiprocessing children of this process if the body fails.
+    """Yield a pool of ``count`` processes that share the cores.
 
-    The workers divide the cores between them and exit with this process. If a worker dies, the pool stops the other
-    workers itself, and `BrokenProcessPool` is converted to KitError.
+    If the body fails, all multiprocessing children of this process are killed.
     """
     context = multiprocessing.get_context("spawn")
     threads = max(1, usable_cores() // count)
@@ -57,7 +56,6 @@ def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
 
 
 def init_worker(threads: int) -> None:
-    """Make a worker exit with its parent, ignore Ctrl-C, limit its tokenizer threads and hide its progress bars."""
     die_with_parent()
     # Ctrl-C also reaches the parent, which kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -40,7 +40,7 @@ TEMP_PREFIX = ".launcher-"
 
 
 def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) -> str:
-    """Return where the backup directory ``name`` stores ``path``, after creating that location's parent directories.
+    """Return where the backup directory ``name`` stores ``path``, creating its parents.
 
     If ``path`` is on another file system than the run and ``in_run`` is not set, the location is in the topmost
     ancestor there that the user owns, if any, and a symlink to that backup directory is created in the run.
@@ -72,8 +72,7 @@ def back_up(
 ) -> str:
     """Try to preserve ``path`` in the backup directory ``name``, or else leave a marker there.
 
-    An existing backup is kept. A marker is left if ``path`` is new, with ``read_only``, without ``has_room``, or if
-    linking or copying fails. Other file system errors are ignored.
+    An existing backup is kept.
 
     Args:
         copy: Copies the file where a hard link is unsafe, and returns whether it succeeded. None means that the file is
@@ -104,29 +103,26 @@ def back_up(
 
 
 def backup_dirs(run: str | Path, name: str) -> list[Path]:
-    """Return the backup directories that match the glob ``name`` or ``name-*``, including symlinked ones."""
+    """Return the backup directories for the glob ``name``, on all file systems."""
     return [folder for suffix in ("", "-*") for folder in Path(run, BACKUP_ROOT).absolute().glob(f"{name}{suffix}")]
 
 
 def list_backups(folders: Iterable[Path]) -> dict[str, str]:
-    """Map the original path of each file or marker in the backup directories ``folders`` to its backup."""
+    """Map each original path to its backup or marker in ``folders``."""
     roots = [str(folder.resolve()) for folder in folders]  # A directory on another file system is a symlink.
     found = {backup[len(root) :]: backup for root in roots for backup in files_in(root)}
     return {path: backup for path, backup in found.items() if not path.endswith(TEMP_PREFIX)}  # Partial copies.
 
 
 def is_restorable(backup: str) -> bool:
-    """Return True unless ``backup`` is only a marker for a path that was new or was not backed up."""
     return read_marker(backup) not in (CREATED, NOT_LINKED)
 
 
 def read_marker(backup: str) -> str:
-    """Return the target of a symlink in a backup directory, such as `CREATED`, or "" for a regular file."""
     return os.readlink(backup) if os.path.islink(backup) else ""
 
 
 def remove_backups(folders: Iterable[Path]) -> None:
-    """Delete backup directories, their symlink targets and any parent that becomes empty, ignoring errors."""
     for folder in folders:
         target = folder.resolve()
         shutil.rmtree(target, ignore_errors=True)
@@ -136,7 +132,7 @@ def remove_backups(folders: Iterable[Path]) -> None:
 
 
 def release_backups(run: str | Path, device: int) -> None:
-    """Free the space of the run's backups on ``device``, leaving markers so that no save is rolled back in part."""
+    """Replace the backups on ``device`` with markers, so that no save is rolled back in part."""
     for folder in backup_dirs(run, "[0-9]*"):
         with contextlib.suppress(FileNotFoundError):  # The launcher may be deleting this directory.
             for backup in filter(is_restorable, list_backups([folder]).values()):
@@ -147,7 +143,7 @@ def release_backups(run: str | Path, device: int) -> None:
 
 
 def is_safe_to_replace(path: str, run: str | Path, link: str = "") -> bool:
-    """Return True if renaming a new file to ``path`` shows all readers the same contents as writing ``path`` in place.
+    """Return True if a rename to ``path`` has the same effect as writing it in place.
 
     That is not so if the old file has a hard link that is not a backup, or if another node may have cached its name.
     Unknown file systems may not support renames at all. ``link`` is the file's hard-link backup, if the caller has one.
@@ -170,9 +166,7 @@ def is_safe_to_replace(path: str, run: str | Path, link: str = "") -> bool:
 
 
 def create_replacement(path: str, listing: str) -> str:
-    """Return a temporary path at which to write the new version of ``path``, or "" if it must be written in place.
-
-    If ``path`` exists, the replacement is created empty, with the same owner, group, mode, ACL and xattrs.
+    """Return a temporary path for the new version of ``path``, or "" to write in place.
 
     The replacement gets the same name, because torch stores the name in the archive. It is therefore in a temporary
     subdirectory of the target's directory, whose group, default ACL and striping it inherits. The subdirectory is
@@ -195,7 +189,7 @@ def create_replacement(path: str, listing: str) -> str:
 
 
 def create_like(original: str, path: str) -> None:
-    """Create ``path`` as an empty file with the owner, group, mode and xattrs of ``original``, or raise `OSError`."""
+    """Create an empty file with the owner, group, mode and xattrs of ``original``."""
     try:
         os.mknod(path)  # Lustre accepts a layout (the `lustre.lov` attribute) only until a file is first opened.
     except OSError:
@@ -215,7 +209,6 @@ def create_like(original: str, path: str) -> None:
 
 
 def read_xattrs(path: str) -> dict[str, bytes]:
-    """Return a file's extended attributes, or an empty dict if its file system does not support them."""
     try:
         return {name: os.getxattr(path, name) for name in os.listxattr(path)}
     except OSError as error:

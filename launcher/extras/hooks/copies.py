@@ -37,7 +37,7 @@ class BackupCopier:
         self._has_warned = False
 
     def copy(self, path: str, backup: str) -> bool:
-        """Copy a file or symlink with its metadata to ``backup``, and return False if that fails or takes too long.
+        """Copy ``path`` to ``backup``, or return False if that fails or takes too long.
 
         The copy appears atomically. An existing ``backup`` is kept, because another rank made it earlier.
         """
@@ -62,7 +62,6 @@ class BackupCopier:
             self._budget_seconds -= self._updated_at - started
 
     def _warn_once(self, path: str, error: OSError) -> None:
-        """Log that ``path`` has no backup, unless this process has already logged that for any file."""
         if not self._has_warned:
             self._has_warned = True
             log(
@@ -72,7 +71,6 @@ class BackupCopier:
 
 
 def skip_copy(path: str, backup: str) -> bool:
-    """Log once that overwritten files are unprotected with torchft, and return False without copying ``path``."""
     log_once(
         f"with torchft, a checkpoint that is overwritten on {file_system_of(path).type} is not protected against an "
         "interrupted save. Save each checkpoint under a new name"
@@ -81,10 +79,7 @@ def skip_copy(path: str, backup: str) -> bool:
 
 
 def copy_with_metadata(path: str, target: str, deadline: float) -> None:
-    """Create ``target`` with the contents, owner, mode, xattrs and modification time of ``path``, or raise `OSError`.
-
-    ``deadline`` is the monotonic time by which the copy must finish.
-    """
+    """Copy a file or symlink by the monotonic time ``deadline``, or raise OSError."""
     revalidate(path)
     status = os.lstat(path)
     if os.path.islink(path):
@@ -104,7 +99,7 @@ def copy_with_metadata(path: str, target: str, deadline: float) -> None:
 
 
 def copy_contents(source: int, target: int, size: int, deadline: float) -> None:
-    """Copy ``size`` bytes between descriptors, and raise `TimeoutError` as soon as ``deadline`` is out of reach."""
+    """Copy between descriptors, and give up as soon as ``deadline`` is out of reach."""
     started = time.monotonic()
     copied = 0
     while copied < size:

@@ -62,7 +62,6 @@ class EarlySave:
         """Whether the script should save now."""
 
     def on_torch_import(self, torch: Any) -> None:
-        """Export `SAVE_NOW_VARIABLE`, and register the hooks that run before and after each optimizer step."""
         from torch.optim.optimizer import register_optimizer_step_pre_hook
 
         os.environ[SAVE_NOW_VARIABLE] = self._flag_file
@@ -70,12 +69,11 @@ class EarlySave:
         self._steps.after_step.append(self.after_step)
 
     def on_transformers_import(self, module: Any) -> None:
-        """Patch the transformers Trainer to save when a save is due, unless its ``save_strategy`` is "no"."""
+        """Patch the transformers Trainer to save when a save is due."""
         original = module.CallbackHandler.on_step_end
 
         @functools.wraps(original)
         def on_step_end(handler: Any, args: Any, state: Any, control: Any) -> Any:
-            """Run the Trainer's callbacks, then set ``should_save`` if a save is due and saving is enabled."""
             control = original(handler, args, state, control)
             control.should_save |= self.is_due and args.save_strategy != "no"
             return control
@@ -90,11 +88,9 @@ class EarlySave:
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
-        """Schedule a save if one was requested, and signal the script to save once the agreed step is reached.
+        """Schedule a requested save, and signal the script at the agreed step.
 
-        At that step, the other ranks wait for rank 0 to confirm that all ranks agreed. The signal consists of `is_due`
-        and the file that `SAVE_NOW_VARIABLE` names. At its first step, rank 0 starts the thread that waits for the
-        launcher's request.
+        At that step, the other ranks wait for rank 0 to confirm that all ranks agreed.
         """
         step = self._steps.local_step
         if step == 1 and self._is_first_rank:
@@ -114,7 +110,7 @@ class EarlySave:
             self._round += 1
 
     def _wait_for_request(self) -> None:
-        """Block until the launcher's request file exists, then mark a save as requested.
+        """Wait for the launcher's request file.
 
         This runs in a thread so that a hung file system cannot block training.
         """
@@ -123,10 +119,7 @@ class EarlySave:
         self._is_requested = True
 
     def _schedule_save(self, step: int) -> None:
-        """Choose and publish the step of a requested save on rank 0, or read and acknowledge it on another rank.
-
-        ``step`` is the current local step. A rank that is already past the published step skips this round.
-        """
+        """Publish the step of a requested save on rank 0, or acknowledge it on another rank."""
         store, ranks = default_store_and_size()
         if self._is_first_rank and self._is_requested:
             self._is_requested = False
@@ -142,11 +135,7 @@ class EarlySave:
                 self._round += 1
 
     def _confirm_with_all_ranks(self) -> bool:
-        """Return True if all ranks acknowledged the scheduled step, waiting for rank 0 to decide that.
-
-        Rank 0 publishes the decision in the store, and renews the request if an acknowledgment is missing. A single
-        rank returns True immediately.
-        """
+        """Wait for rank 0 to decide whether all ranks acknowledged the scheduled step."""
         store, ranks = default_store_and_size()
         if ranks == 1:
             return True
@@ -156,17 +145,12 @@ class EarlySave:
         return bool(store.get(self._store_key("decision")) == b"save")
 
     def _store_key(self, name: str) -> str:
-        """Return the store key for ``name`` in the current round of scheduling a save."""
         return f"launcher/save/{self._round}/{name}"
 
     # -- Saving ------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """If a save was due, wait for it to finish, and then pause so that the launcher can stop the rank.
-
-        The signal to save is cleared first, and rank 0 reports the result to the launcher. The pause lasts
-        `POST_SAVE_WAIT_SECONDS`, and is skipped if no checkpoint was written.
-        """
+        """Finish a due save, and then pause so that the launcher can stop the rank."""
         if not self.is_due:
             return
         self.is_due = False

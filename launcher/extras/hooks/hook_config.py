@@ -57,5 +57,4 @@ class HookConfig(TypedDict, total=False):
 
 
 def read_hook_config(env: Mapping[str, str] = os.environ, *, defaults: Mapping[str, str] | None = None) -> HookConfig:
-    """Return the configuration in ``env`` merged over ``defaults``. Raises KeyError if ``env`` has none."""
     return cast("HookConfig", {**(defaults or {}), **json.loads(env[HOOKS_VARIABLE])})

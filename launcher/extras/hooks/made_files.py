@@ -27,12 +27,11 @@ class CreatedFileTracker:
     """
 
     def on_import(self, torch: Any) -> None:
-        """Install the audit hook that records lock files and shared memory for the rest of the process's life."""
+        """Install the audit hook, which lasts for the rest of the process's life."""
         self._started_at = time.time()
         sys.addaudithook(self._on_audit_event)
 
     def _on_audit_event(self, event: str, details: tuple[Any, ...]) -> None:
-        """Record mapped /dev/shm files and exclusively created files named ``*lock*``, and warn about an old lock."""
         if event == "open" and details[2] & os.O_EXCL and "lock" in os.path.basename(path := os.fsdecode(details[0])):
             with errors_logged("track this lock file"):
                 if not os.path.exists(path):
@@ -49,12 +48,12 @@ create = CreatedFileTracker
 
 
 def is_read_only(env: HookConfig) -> bool:
-    """Return True with ``--hooks observe``, under which nothing among the user's files may be modified."""
+    """Return True if the hooks must not modify the user's files."""
     return env.get("TFT_USE_HOOKS") == "observe"
 
 
 def record_created_file(path: str, *, is_rendezvous: bool = False) -> None:
-    """Append ``path`` to the node's list of files to remove before the next attempt, except with ``--hooks observe``.
+    """Add ``path`` to the node's list of files to remove before the next attempt.
 
     Args:
         is_rendezvous: True for a rendezvous file. The ranks write to it repeatedly, so it is removed regardless of

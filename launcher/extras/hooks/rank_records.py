@@ -46,7 +46,6 @@ class RankRecord(NamedTuple):
 
 
 def read_records(folder: Path) -> dict[int, RankRecord]:
-    """Return the rank records in a directory by rank number, skipping unreadable files."""
     records = {}
     for path in folder.glob("*.rank"):
         with contextlib.suppress(OSError, ValueError):
@@ -55,11 +54,7 @@ def read_records(folder: Path) -> dict[int, RankRecord]:
 
 
 def node_name(env: HookConfig) -> str:
-    """Return the name of the node on which this process runs.
-
-    This is Slurm's node name, or else the launcher's node name. mpirun and ssh may copy the launcher's node name to
-    another host, in which case the short host name is returned. ``env`` contains the hook variables.
-    """
+    """Return the name of the node on which this process runs."""
     launcher_node, hostname = env.get("TFT_HOST", ""), os.uname().nodename
     node = os.environ.get("SLURMD_NODENAME", launcher_node) if env.get("TFT_JOB") else launcher_node
     # mpirun and ssh may copy SLURMD_NODENAME from the launcher's node.
@@ -68,14 +63,14 @@ def node_name(env: HookConfig) -> str:
 
 
 def records_folder(env: HookConfig) -> str:
-    """Return where this node's ranks register: the launcher's socket directory if visible, else a shared directory."""
+    """Return the directory in which this node's ranks register."""
     if os.path.isdir(env["TFT_SOCKETS"]):
         return env["TFT_SOCKETS"]
     return os.path.join(env["TFT_RANKS"], NODES_DIR, node_name(env))
 
 
 def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
-    """Run the debug server until ``stack`` is closed, and return its socket's /proc path, or "" on failure.
+    """Run the debug server until ``stack`` closes, and return its socket's path or "".
 
     Slurm kills all processes of a step at once, so nothing could remove a socket file from a remote node. The file is
     therefore unlinked immediately. It stays reachable through /proc, and only for this user.
@@ -89,10 +84,9 @@ def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
 
 
 def start_node_watcher(folder: str) -> None:
-    """Start the node watcher, a detached process that handles the launcher's hang checks on a remote node.
+    """Start the process that handles the launcher's hang checks on a remote node.
 
-    The process is always started, and exits immediately if the node already has a watcher. This raises only if the
-    shell that starts it fails.
+    The process exits immediately if the node already has a watcher.
     """
     watcher = [sys.executable, "-S", "-m", "launcher.extras.own_command.processes.node_watcher", folder]
     # The shell keeps the watcher from being a child of the rank. Signals for the whole step must not stop it.

@@ -13,7 +13,6 @@ from launcher.train.runtime import error_file
 
 
 def log(text: str) -> None:
-    """Print ``text`` to the script's stderr with the prefix ``launcher:``."""
     print(f"launcher: {text}", file=sys.stderr, flush=True)
 
 
@@ -31,7 +30,7 @@ def errors_logged(task: str) -> Iterator[None]:
 
 
 def abort_rank(problem: str, cause: Cause, env: HookConfig) -> None:
-    """Print ``problem``, write the rank's error file, and exit with code 1 without running any cleanup.
+    """Report ``problem``, and exit without running any cleanup.
 
     An exception could be caught, or stop only one thread.
     """

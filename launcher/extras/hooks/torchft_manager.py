@@ -23,7 +23,6 @@ class TorchftManagerHook:
     """
 
     def __init__(self, record_event: RecordEvent, env: HookConfig) -> None:
-        """Read the number of replica groups; torchft is not patched until `on_torchft_import`."""
         self._record_event = record_event
         self._env = env
         self._num_groups = int(env.get("NUM_REPLICA_GROUPS", "1"))
@@ -31,12 +30,10 @@ class TorchftManagerHook:
         """Whether the script has created a ``Manager``. If so, torchft reports the steps."""
 
     def on_torchft_import(self, module: Any) -> None:
-        """Wrap ``Manager.__init__`` in `torchft.manager`, and forward torchft's records to the event log."""
         original = module.Manager.__init__
 
         @functools.wraps(original)
         def init(manager: Any, *args: Any, **kwargs: Any) -> None:
-            """Mark torchft as used and initialize the manager, overriding ``replica_id`` if the launcher assigns it."""
             self.is_used = True
             if ASSIGN_REPLICA_ID_VARIABLE in self._env:
                 kwargs["replica_id"] = f"replica_{self._env['TFT_REPLICA']}"
@@ -46,7 +43,6 @@ class TorchftManagerHook:
         torchft_records.forward_to_events(self._record_event, is_first_rank=self._env["RANK"] == "0")
 
     def abort_if_unused(self) -> None:
-        """Exit this rank if the run has several replica groups but the script has not created a ``Manager``."""
         if self._num_groups > 1 and not self.is_used:
             abort_rank(
                 f"the script creates no torchft Manager, so each of the {self._num_groups} replica groups would train "

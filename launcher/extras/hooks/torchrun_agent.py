@@ -37,12 +37,11 @@ PYTHON_WRAPPER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "site"
 
 
 def is_in_rank() -> bool:
-    """Return True if this process is a rank started by torchrun or deepspeed, or a descendant of such a rank."""
+    """Return True in a rank of torchrun or deepspeed, and in its descendants."""
     return not RANK_VARIABLES.isdisjoint(os.environ)
 
 
 def create() -> TorchrunHook:
-    """Create the hook for this process."""
     return TorchrunHook(read_hook_config())
 
 
@@ -53,14 +52,13 @@ class TorchrunHook:
         self._env = env
 
     def on_import(self, module: Any) -> None:
-        """Wrap ``launch_agent`` in `torch.distributed.launcher.api`, unless a rank started this process."""
+        """Wrap ``launch_agent`` in `torch.distributed.launcher.api`."""
         if is_in_rank():
             return  # Leave a torchrun that was started by a rank unchanged.
         original = module.launch_agent
 
         @functools.wraps(original)
         def launch(config: Any, entrypoint: Any, args: Any, *extra: Any, **kwargs: Any) -> Any:
-            """Wait if on standby, override the configuration and run the agent; if ranks fail, record them and exit."""
             flags = self._wait_for_start() if STANDBY_VARIABLE in self._env else []
             self._override_launch_config(config)
             if entrypoint == PYTHON_WRAPPER:
@@ -76,7 +74,7 @@ class TorchrunHook:
         module.launch_agent = launch
 
     def _wait_for_start(self) -> list[str]:
-        """Block until the launcher activates this standby torchrun, and return additional flags for the script.
+        """Block until the launcher activates this standby, and return extra script flags.
 
         The process then adopts the environment and the log file that the launcher sent. It exits if the launcher closes
         stdin instead. See `launcher/extras/own_command/processes/standby_torchrun.py`.
@@ -95,10 +93,10 @@ class TorchrunHook:
         return list(message["flags"])
 
     def _override_launch_config(self, config: Any) -> None:
-        """Overwrite the rendezvous and the node count in torchrun's ``config``, and disable torchrun's own restarts.
+        """Override torchrun's rendezvous and node count, and disable its own restarts.
 
         An address in the user's command may refer to the login node. The process exits if the command requires more
-        nodes than the run has. Under `launcher run`, nothing is changed.
+        nodes than the run has.
         """
         endpoint = self._env["TFT_MASTER"]
         if not endpoint:  # `launcher run` keeps the user's configuration.
@@ -124,9 +122,8 @@ class TorchrunHook:
     def _write_failures(self, failures: Mapping[int, Any]) -> None:
         """Write the exits of the failed ranks to this node's ``.failed`` file for the launcher.
 
-        Nothing is written if another torchrun on this node has just failed. Each entry holds the time, pid and exit
-        code. Ranks that died of SIGTERM are omitted if any other rank failed, because torchrun terminates the remaining
-        ranks after the first failure.
+        Ranks that died of SIGTERM are omitted if any other rank failed, because torchrun terminates the remaining ranks
+        after the first failure.
         """
         primary = {rank: failure for rank, failure in failures.items() if failure.exitcode != -signal.SIGTERM}
         exits = {

@@ -43,7 +43,6 @@ FAILURE_UPLOAD_TIMEOUT_SECONDS = 10.0
 
 
 def create() -> WandbInit:
-    """Create the hook for this process."""
     return WandbInit(read_hook_config(defaults=os.environ))
 
 
@@ -60,7 +59,6 @@ class WandbInit:
         """Folders of the online runs that this process started."""
 
     def on_import(self, wandb: Any) -> None:
-        """Replace ``wandb.init`` with the wrapper, unless the imported module is not the W&B client."""
         if not hasattr(wandb, "init"):  # A folder of W&B logs was imported as a namespace package.
             return
         self._wandb = wandb
@@ -68,7 +66,6 @@ class WandbInit:
 
         @functools.wraps(original)
         def init(*args: Any, **kwargs: Any) -> Any:
-            """Start a W&B run that is grouped, resumed or logged offline as needed, and pass invalid calls through."""
             arguments = dict(zip(inspect.signature(original).parameters, args, strict=False))
             if len(arguments) < len(args) or arguments.keys() & kwargs.keys():
                 return original(*args, **kwargs)  # This raises the normal TypeError.
@@ -77,14 +74,7 @@ class WandbInit:
         wandb.init = init
 
     def _init(self, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        """Call the original ``wandb.init`` with the launcher's defaults, and retry once if a fallback applies.
-
-        If W&B rejects resuming the run that this hook chose, a new run is started. If W&B is unreachable, the run logs
-        offline.
-
-        The error propagates if a rejected call did not resume a run, or if the user chose a ``mode`` and W&B is
-        unreachable.
-        """
+        """Call ``wandb.init`` with the launcher's defaults, falling back to a new or offline run."""
         added: dict[str, Any] = {}
         purpose = ""
         with errors_logged("continue the W&B run"):
@@ -109,7 +99,7 @@ class WandbInit:
         return run
 
     def _defaults(self, arguments: Mapping[str, Any], purpose: str) -> dict[str, Any]:
-        """Return the group, settings and resume arguments that the user left unset, claiming any resumable run."""
+        """Return the arguments that the user left unset, claiming any resumable run."""
         chosen = functools.partial(self._user_value, arguments)
         added: dict[str, Any] = {} if chosen("group") or chosen("sweep_id") else {"group": self._run_dir.name}
 
@@ -128,10 +118,7 @@ class WandbInit:
         return added
 
     def _user_value(self, arguments: Mapping[str, Any], option: str) -> Any:
-        """Return the value that the user chose for a W&B option, or None if the user left it unset.
-
-        The order of precedence is the arguments, ``settings``, `wandb.setup` and environment variables.
-        """
+        """Return the value that the user chose for a W&B option, if any."""
         name = SETTING_NAMES.get(option, option)
         session = getattr(sys.modules.get("wandb.sdk.wandb_setup"), "_singleton", None)  # Set by `wandb.setup`.
         values = [arguments.get(option)]
@@ -146,21 +133,16 @@ class WandbInit:
     # Each run that a rank starts is recorded in a file named ``<attempt>.<W&B run ID>``, which holds its purpose.
 
     def _records_dir(self) -> Path:
-        """Return the directory that records the W&B runs that this rank has started in any attempt."""
         rank = os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0"
         return self._run_dir / "wandb" / "started" / f"{self._replica}.{rank}"
 
     def _run_key(self, arguments: Mapping[str, Any]) -> str:
-        """Return the script name, entity, project and job type as a string that must match to resume a run."""
+        """Return the key that must match in order to resume a W&B run."""
         destination = [self._user_value(arguments, option) for option in ("entity", "project")]
         return repr([os.path.basename(sys.argv[0]), *destination, arguments.get("job_type")])
 
     def _claim_previous_run(self, purpose: str) -> str | None:
-        """Claim this rank's W&B run from an earlier attempt and return its ID, or return None if it cannot be resumed.
-
-        It cannot be resumed if there is none, if the rank ever started several runs in one attempt, if its `_run_key`
-        differs from ``purpose``, or if it is already claimed.
-        """
+        """Claim this rank's earlier W&B run if it can be resumed, and return its ID."""
         records = sorted((int(path.name.partition(".")[0]), path) for path in self._records_dir().glob("[0-9]*"))
         attempts = [attempt for attempt, _ in records]
         if not records or len(set(attempts)) < len(attempts) or attempts[-1] >= self._attempt:
@@ -170,16 +152,12 @@ class WandbInit:
         return run_id if latest.read_text() == purpose and self._record_run(run_id, purpose) else None
 
     def _record_run(self, run_id: str, purpose: str) -> bool:
-        """Record that this rank uses a W&B run in this attempt, and return False if that was already recorded."""
+        """Record a W&B run for this attempt, or return False if it is already recorded."""
         self._records_dir().mkdir(parents=True, exist_ok=True)
         return create_once(self._records_dir() / f"{self._attempt}.{run_id}", purpose)
 
     def _on_started(self, run: Any, arguments: Mapping[str, Any], purpose: str, *, is_resumed: bool) -> None:
-        """Record a newly started online run so that a later attempt can resume it, and limit its upload after a crash.
-
-        The upload is not limited if the user set ``finish_timeout``. A resumed run is also allowed to change its config
-        values. Offline and disabled runs are ignored.
-        """
+        """Record an online run for later attempts, and limit its upload after a crash."""
         if run.disabled or run.offline:
             return
         if is_resumed:
@@ -193,7 +171,7 @@ class WandbInit:
         self._record_run(run.id, purpose)
 
     def _at_exit(self, pid: int) -> None:
-        """After an uncaught exception, mark the W&B runs as failed and wait a limited time for their uploads.
+        """Mark the W&B runs as failed after an uncaught exception, with an upload timeout.
 
         An outage would otherwise block the restart.
         """

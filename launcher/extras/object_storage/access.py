@@ -45,14 +45,10 @@ def run_with_timeout(
         operation: Receives the folder and a progress callback. Each call of the callback resets the timeout.
         on_progress: Called in the calling thread with the number of bytes transferred since the previous call.
         idle_timeout: Maximum time in seconds without progress or a result.
-
-    Raises:
-        StorageError: The operation failed or timed out.
     """
     messages: queue.SimpleQueue[tuple[str, Any]] = queue.SimpleQueue()
 
     def run() -> None:
-        """Open the remote folder, run the operation, and queue its progress and its result or formatted error."""
         try:
             messages.put(("done", operation(RemoteFolder(address), lambda count: messages.put(("bytes", count)))))
         except Exception as error:  # A launcher error, or an error from any storage client.
@@ -72,7 +68,7 @@ def run_with_timeout(
 
 
 def check_writable(address: str) -> None:
-    """Test access to an address by writing a probe object. Raises UsageError if a run could not upload there."""
+    """Write a probe object, and raise UsageError if a run could not upload there."""
     try:
         run_with_timeout(address, probe_access)
     except StorageError as error:
@@ -83,12 +79,7 @@ def check_writable(address: str) -> None:
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """Test access to a folder.
-
-    The test lists the folder, and then writes, reads back and tries to delete a probe object. If an existing probe
-    object cannot be overwritten, or a concurrent probe deletes the object, the test is repeated once under a random
-    name. Raises the storage client's error if access fails.
-    """
+    """Test that a folder can be listed, written and read."""
     folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:
         _write_and_verify(folder, PROBE_OBJECT)
@@ -102,7 +93,6 @@ def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
 
 
 def _write_and_verify(folder: RemoteFolder, name: str) -> None:
-    """Write a small object, raise OSError if it reads back differently, and otherwise try to delete it."""
     content = b"The launcher writes this file to see whether it can write here.\n"
     folder.write(name, content)
     if folder.read(name) != content:
@@ -112,9 +102,7 @@ def _write_and_verify(folder: RemoteFolder, name: str) -> None:
 
 
 def read_remote_run(address: str) -> dict[str, Any]:
-    """Return a stored run's metadata files and latest steps, or the names in a folder without run.json.
-
-    Raises StorageError if the query fails or times out.
+    """Query a stored run's metadata files and latest steps.
 
     Returns:
         For a run, a dict with ``files`` (the contents of run.json and config.toml, by name), ``step`` (the latest
@@ -123,10 +111,6 @@ def read_remote_run(address: str) -> dict[str, Any]:
     """
 
     def read_run(folder: RemoteFolder, on_progress: OnProgress) -> dict[str, Any]:
-        """Return the run's metadata files and uploaded steps.
-
-        For a folder without run.json, the result has the folder's entry names instead.
-        """
         names = folder.list()
         if "run.json" not in names:
             return {"others": sorted(name for name in names if not name.startswith("."))}
@@ -142,7 +126,7 @@ def read_remote_run(address: str) -> dict[str, Any]:
 def require_unused_address(address: str) -> None:
     """Raise UsageError if the bucket has a run at the address.
 
-    Raises StorageError if the query fails. The address may be taken because another cluster can use the same job IDs.
+    The address may be taken because another cluster can use the same job IDs.
     """
     if "files" in read_remote_run(address):
         raise UsageError(f"{address} contains checkpoints from another run; choose a different folder with --storage")

@@ -23,7 +23,6 @@ REPORT_INTERVAL_SECONDS = 10.0
 
 
 def validate_address(address: str) -> str:
-    """Return a storage URL without trailing slashes, or raise UsageError if it is invalid or may contain a secret."""
     try:
         return storage_urls.validate_storage_url(address)
     except ValueError as error:
@@ -31,11 +30,7 @@ def validate_address(address: str) -> str:
 
 
 def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> tuple[RunDir, int]:
-    """Download a stored run's metadata and checkpoint ``step``, or its latest complete one, to ``outputs/stored``.
-
-    Returns the local run directory and the step. Raises UsageError if the address is invalid, is not a run or has no
-    complete checkpoint to choose, and StorageError if the transfer fails.
-    """
+    """Download a stored run with checkpoint ``step``, by default its latest complete one."""
     address = validate_address(address)
     content = read_remote_run(address)
     if "files" not in content:
@@ -57,26 +52,17 @@ def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = 
 
 
 def download_weights(outputs: Outputs, address: str, echo: Echo) -> Path:
-    """Download or update a checkpoint or Hugging Face model under ``outputs/stored``, and return its local folder.
-
-    Raises UsageError if the address is invalid or another command is downloading it, and StorageError if it contains no
-    weights or the transfer fails.
-    """
+    """Download a checkpoint or Hugging Face model, and return its local folder."""
     address = validate_address(address)
     return _download_folder(address, _local_path(outputs, address), echo)
 
 
 def _local_path(outputs: Outputs, address: str) -> Path:
-    """Return the path under ``outputs/stored`` to which an object storage URL is downloaded."""
     return outputs.root / "stored" / address.partition("://")[2].strip("/")
 
 
 def _download_folder(address: str, target: Path, echo: Echo) -> Path:
-    """Download weights to ``target`` with `transfer.download_files`, which may delete ``target`` first.
-
-    Prints progress, and returns the folder that contains the files. Raises UsageError if another command is downloading
-    to ``target``, and StorageError if the transfer fails or stalls.
-    """
+    """Download weights to ``target``, which may be wiped first, and return their folder."""
     target.parent.mkdir(parents=True, exist_ok=True)
     lock = acquire_lock(target.with_name(f".{target.name}.lock"))
     if lock is None:
@@ -86,7 +72,6 @@ def _download_folder(address: str, target: Path, echo: Echo) -> Path:
     reported_at = time.monotonic()
 
     def on_progress(count: int) -> None:
-        """Count the downloaded bytes, and print the total at most every `REPORT_INTERVAL_SECONDS`."""
         nonlocal done, reported_at
         done += count
         if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:

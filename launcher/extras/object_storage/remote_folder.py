@@ -64,7 +64,7 @@ class RemoteFolder:
         return f"{self._root}/{name}" if name else self._root
 
     def list(self, name: str = "") -> dict[str, int | None]:
-        """Map each entry of a folder to its size in bytes, or to None for a subfolder. A missing folder is empty."""
+        """Map each entry of a folder to its size in bytes, or to None for a subfolder."""
         try:
             entries = self._fs.ls(self._path(name), detail=True, refresh=True)
         except (FileNotFoundError, NotADirectoryError):
@@ -82,7 +82,7 @@ class RemoteFolder:
         return content
 
     def version(self, name: str) -> str:
-        """Return a hash of a file's metadata, such as its ETag and modification time, to detect replacement."""
+        """Hash a file's metadata, such as its ETag, to detect a replacement."""
         metadata = {
             key: value for key, value in self._fs.info(self._path(name)).items() if key != AZURE_ACCESS_TIME_KEY
         }
@@ -95,7 +95,7 @@ class RemoteFolder:
         self._fs.rm_file(self._path(name))
 
     def upload(self, source: Path, name: str, on_progress: OnProgress) -> None:
-        """Upload a local file and report progress. The file does not appear under ``name`` during the upload."""
+        """Upload a local file, which appears under ``name`` only after the upload."""
         target = self._path(name)
         if self._is_s3:
             self._fs.upload(source, target, BLOCK_BYTES, on_progress)
@@ -115,10 +115,7 @@ class RemoteFolder:
             os.replace(part, target)
 
     def download(self, name: str, size: int, target: Path, on_progress: OnProgress) -> None:
-        """Download a file of ``size`` bytes to ``target``, fetching several blocks concurrently."""
-
         def block(start: int) -> bytes:
-            """Fetch the block of the remote file that begins at byte offset ``start``."""
             return bytes(self._fs.cat_file(self._path(name), start=start, end=min(size, start + BLOCK_BYTES)))
 
         starts = range(0, size, BLOCK_BYTES)

@@ -27,19 +27,11 @@ PARTIAL_SUFFIX = ".part"
 
 
 def checkpoint_bytes(checkpoint: Path) -> int:
-    """Return the total size of the entries directly in a checkpoint folder, without descending into subfolders."""
     return sum(path.stat().st_size for path in checkpoint.iterdir())
 
 
 def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_progress: OnProgress) -> None:
-    """Validate a checkpoint and upload its missing files to subfolder ``name``, deleting any different save there.
-
-    A file is skipped if an earlier attempt to upload the same save stored it with the right size.
-
-    Raises:
-        UsageError: The local checkpoint is corrupt.
-        OSError: The storage rejected a write, or a file is incomplete after the upload.
-    """
+    """Upload a checkpoint's missing files to ``name``, deleting any other save there."""
     if problem := checkpoint_problem(checkpoint):
         raise UsageError(problem)
     metadata = (checkpoint / METADATA_FILE).read_bytes()
@@ -82,19 +74,11 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
 
 
 def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress) -> Path:
-    """Download a checkpoint or model to ``target``, first wiping the destination unless it holds the same download.
-
-    The destination is ``target`` itself for a checkpoint, and a subfolder of ``target`` for a Hugging Face model. It is
-    deleted with all its contents unless its marker shows an earlier download of the same save or model version. In that
-    case, the files that are already complete are skipped. Remote subfolders are not downloaded.
+    """Download a checkpoint or model, wiping the destination if it holds anything else.
 
     Returns:
         The folder that contains the files. Each version of a Hugging Face model gets a separate subfolder of
             ``target``, because a run that has not saved a checkpoint yet still needs its initial weights.
-
-    Raises:
-        UsageError: The remote folder contains no weights.
-        OSError: There is not enough free disk space.
     """
     sizes = {}
     for file, size in storage.list().items():
@@ -146,12 +130,11 @@ def _has_size(path: Path, size: int) -> bool:
 
 
 def _digest(content: bytes) -> str:
-    """Return the first 16 hexadecimal digits of the SHA-256 hash."""
     return hashlib.sha256(content).hexdigest()[:16]
 
 
 def latest_complete_step(run: RemoteFolder) -> tuple[int | None, list[int]]:
-    """Return the latest fully uploaded step of a stored run (or None) and the later steps that are incomplete."""
+    """Return the latest fully uploaded step, and the later steps that are incomplete."""
     names = run.list("checkpoint")
     steps = sorted((int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name)), reverse=True)
 

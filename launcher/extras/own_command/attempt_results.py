@@ -50,7 +50,7 @@ def find_masked_crash(attempt: Attempt) -> Failure | None:
 
 
 def handled_stop_signal(attempt: Attempt) -> StopSignal | None:
-    """Return the latest signal that announced a planned stop to the command's processes on any node."""
+    """Return the latest signal that announced a planned stop on any node."""
     return latest_stop_signal(attempt.run.rank_log_dir(attempt.context.replica, attempt.number))
 
 
@@ -58,7 +58,7 @@ def handled_stop_signal(attempt: Attempt) -> StopSignal | None:
 
 
 def script_record(attempt: Attempt, failure: Failure, highest_step_before: int) -> FailureRecord:
-    """Build the failure record, estimating the progress from the run time if the script reported no steps."""
+    """Build the failure record, using the run time if the script reported no steps."""
     record = attempt.failure_record(failure, highest_step_before)
     # A quorum event is recorded only on a change, possibly millions of events ago. Commits are recorded every step.
     if any(isinstance(event, QuorumEvent | CommitEvent) for event in attempt.events()):

@@ -33,7 +33,7 @@ GROW_RETRY_INTERVAL_SECONDS = 6 * 3600.0
 
 
 def drop_failed_nodes(context: TaskContext, recovery: Recovery, remaining_nodes: Sequence[str]) -> Recovery:
-    """Adjust a recovery so that the command restarts on the task's healthy nodes if they are sufficient.
+    """Adjust a recovery to restart on the task's healthy nodes, if there are enough.
 
     A node that the restart policy would move away from is added to ``context.excluded_nodes`` instead.
     """
@@ -65,11 +65,7 @@ def drop_failed_nodes(context: TaskContext, recovery: Recovery, remaining_nodes:
 
 
 def grow_when_nodes_free(context: TaskContext, attempt: int, record_event: RecordEvent, stop: threading.Event) -> None:
-    """If the job may grow, block until nodes are idle after a new checkpoint, then signal this process to requeue.
-
-    This records an event and sends SIGUSR1. It returns without doing so once ``stop`` is set, if `may_grow` is False at
-    the start, or if Slurm hides other users' jobs.
-    """
+    """Wait for idle nodes after a new checkpoint, and then signal this process to requeue."""
     if not may_grow(context):
         return
     last_step = _latest_checkpoint_step(context, attempt)
@@ -96,12 +92,7 @@ def grow_when_nodes_free(context: TaskContext, attempt: int, record_event: Recor
 
 
 def may_grow(context: TaskContext) -> bool:
-    """Return True if the job has fewer nodes than its maximum and may be requeued to get more.
-
-    It may not if it tried within `GROW_RETRY_INTERVAL_SECONDS` (6 hours), or if it failed to resume from a checkpoint
-    that was saved with a different node count. The result is also False for a local run, and for a job with fewer nodes
-    than its minimum.
-    """
+    """Return True if the job has fewer nodes than its maximum and may be requeued to get more."""
     manifest = context.manifest
     if context.run.is_local or not manifest.min_nodes <= len(context.nodes) < manifest.nodes_per_group:
         return False
@@ -116,7 +107,7 @@ def may_grow(context: TaskContext) -> bool:
 
 
 def free_nodes(context: TaskContext) -> list[str]:
-    """Query Slurm for the idle nodes that the job could add, and return [] if any job on the cluster is pending."""
+    """Return the idle nodes that the job could add, or [] if any job is pending."""
     slurm = context.slurm
     nodes = slurm.nodes()
     own = [node for node in nodes if node.name in context.nodes]
@@ -136,5 +127,4 @@ def free_nodes(context: TaskContext) -> list[str]:
 
 
 def _latest_checkpoint_step(context: TaskContext, attempt: int) -> int:
-    """Return the step of the latest checkpoint up to ``attempt``, preferring those with optimizer state, or else 0."""
     return saved_checkpoints.latest_save(context.run, context.replica, attempt + 1).step

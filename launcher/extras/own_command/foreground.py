@@ -49,7 +49,6 @@ class SignalForwarder(LeaveRequests):
     """Forwards signals to the command, and detects an approaching time limit with a timer instead of SIGUSR2."""
 
     def __init__(self, context: TaskContext, requeue: JobRequeue, *, requeue_at_limit: bool) -> None:
-        """Store the settings, without installing signal handlers or starting the timer yet."""
         super().__init__(
             LAST_TO_LEAVE,
             context.settings.notice,
@@ -64,10 +63,7 @@ class SignalForwarder(LeaveRequests):
         self._command: ForegroundCommand | None = None
 
     def install_signal_handlers(self) -> None:
-        """Install handlers that forward signals, except ignored ones, and start the time-limit thread in a Slurm job.
-
-        The `COMMAND_SIGNALS` are forwarded to the command.
-        """
+        """Forward signals to the command, and start the timer for the time limit."""
         for number in COMMAND_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:  # Keep ignored signals ignored, as under nohup.
                 signal.signal(number, self._forward_signal)
@@ -79,13 +75,12 @@ class SignalForwarder(LeaveRequests):
         self._command = command
 
     def stop_forwarding(self) -> None:
-        """Note that the command has exited, and forget a signal that is too old to have caused the exit."""
+        """Stop forwarding, and forget a signal that is too old to have caused the exit."""
         self._command = None
         if time.monotonic() - self._last_signal_at > SIGNAL_EXIT_WINDOW_SECONDS:
             self.stop_signal = None
 
     def _forward_signal(self, number: int, frame: FrameType | None) -> None:
-        """Record a signal and forward it from a thread, or raise `SystemExit` if no command is running."""
         if self._command is None:
             raise SystemExit(128 + number)
         self.stop_signal = signal.Signals(number)
@@ -93,7 +88,6 @@ class SignalForwarder(LeaveRequests):
         threading.Thread(target=self._command.forward_signal, args=(number,), daemon=True).start()
 
     def leave_reason(self) -> str:
-        """Return why to stop (a cancellation, or the time limit if a requeue is enabled and possible), or else ""."""
         if self.run_is_cancelled:
             return CANCELLED_REASON
         will_requeue = self._requeue_at_limit and self._requeue.is_possible
@@ -102,9 +96,9 @@ class SignalForwarder(LeaveRequests):
         return ""
 
     def _schedule_leave(self) -> None:
-        """Sleep until any time limit of the job is near and schedule the stop, with less notice if time is short.
+        """Sleep until the job's time limit is near, and schedule a graceful stop.
 
-        The limit is queried only once, and this returns at once if there is none. The stop is graceful.
+        The limit is queried only once.
         """
         if (end := self._query_end_time()) is None:
             return

@@ -91,7 +91,7 @@ class StopDetector:
 
 
 def _handled_signal(attempt: Attempt) -> signal.Signals | None:
-    """Return the external stop signal that a process of the command handled shortly before it exited."""
+    """Return the stop signal that the command handled shortly before it exited."""
     handled = handled_stop_signal(attempt)
     if handled and time.time() - handled.t < SIGNAL_EXIT_WINDOW_SECONDS:
         return handled.number
@@ -121,7 +121,7 @@ def _guess_stop_reason(attempt: Attempt, failure: Failure | None, exit_code: int
 
 
 def _is_time_limit_notice_due(context: TaskContext) -> bool:
-    """Return True if the job script has ``#SBATCH --signal=TERM@N`` and Slurm shows that this signal is due."""
+    """Return True if the signal of the job script's ``#SBATCH --signal=TERM@N`` is due."""
     directive = SIGTERM_DIRECTIVE.search(context.slurm.batch_script(context.task_id))
     if not directive:
         return False

@@ -12,10 +12,7 @@ __all__ = ["RunHistory", "read_history", "render_html", "write_report"]
 
 
 def write_report(run: RunDir) -> Path:
-    """Read the logs, query Slurm, write the HTML report to the run (or else current) directory, and return its path.
-
-    The current directory is used if the run directory is not writable. An existing report is overwritten.
-    """
+    """Write the report to the run directory if it is writable, or else to the current one."""
     path = run.report if os.access(run.path, os.W_OK) else Path(f"{run.name}.html")
     write_atomic(path, render_html(read_history(run)))
     return path

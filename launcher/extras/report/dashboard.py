@@ -64,10 +64,9 @@ def select_charts(*, is_user_code: bool, has_validation: bool) -> dict[str, list
 
 
 def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> str:
-    """Normalize the ``WANDB_`` variables, save a new workspace of charts on the W&B server, and return its URL.
+    """Save a new W&B workspace for one run (all if ``run`` is empty), and return its URL.
 
-    It shows the named run with one line per replica group or, if ``run`` is empty, all runs with one line each.
-    Raises UsageError without a W&B entity, and KitError if wandb is missing or the workspace cannot be saved.
+    This changes the ``WANDB_`` environment variables.
     """
     name = f"tft-{run}" if run.isdecimal() else run
     is_user_code = False
@@ -114,7 +113,7 @@ def _find_run(outputs: Outputs, name: str) -> SavedRun | None:
 def build_workspace(
     run: str, entity: str, project: str, *, is_user_code: bool = False, has_validation: bool = False
 ) -> Any:
-    """Return an unsaved W&B workspace for one run (all if ``run`` is empty), omitting trainer charts for user code."""
+    """Build an unsaved W&B workspace for one run, or for all if ``run`` is empty."""
     import wandb_workspaces.reports.v2 as reports
     import wandb_workspaces.workspaces as workspaces
 

@@ -41,7 +41,7 @@ MAX_THROUGHPUT_POINTS = 100
 
 
 def render_html(history: RunHistory) -> str:
-    """Return the report as a self-contained HTML page with plots and at most 50 incidents, escaping text from logs."""
+    """Render the report, escaping all text from logs."""
     state = history.state
     group_incidents = [incident for incident in state.incidents if incident.replica is not None]
     outage_times = [(incident.first_symptom_at, incident.recovered_at or history.end) for incident in group_incidents]
@@ -92,7 +92,7 @@ def render_html(history: RunHistory) -> str:
 
 
 def _plot_each_width(plot: Callable[..., Markup]) -> Markup:
-    """Draw a plot for wide and for narrow screens, so that a phone shows the whole run at a readable size."""
+    """Draw a plot for wide and narrow screens, so that it is readable on a phone."""
     box = Markup('<div class="{}">{}</div>')
     return Markup().join(box.format(name, plot(width=width)) for name, width in plots.WIDTHS.items())
 
@@ -106,10 +106,9 @@ def _format_code_spans(text: str) -> Markup:
 
 
 def _load_template() -> jinja2.Template:
-    """Load the report template, configured to sanitize and HTML-escape the strings that it prints."""
+    """Load the template, which sanitizes and escapes the strings that it prints."""
 
     def finalize(value: Any) -> Any:
-        """Strip control codes from a plain string and truncate it, and return other values unchanged."""
         return sanitize_text(value) if type(value) is str else value
 
     environment = jinja2.Environment(
@@ -134,24 +133,19 @@ def _load_template() -> jinja2.Template:
 
 
 def format_checkpoint_steps(steps: Sequence[int]) -> str:
-    """Format checkpoint steps as a list, or as a count and range if there are many."""
     if len(steps) > MAX_CHECKPOINTS_LISTED:
         return f"{len(steps)} from step {steps[0]:,} to {steps[-1]:,}"
     return f"step{'s' * (len(steps) > 1)} {', '.join(f'{step:,}' for step in steps)}"
 
 
 def _incidents_to_show(state: RunState) -> Sequence[Incident]:
-    """Return up to `MAX_INCIDENTS_SHOWN` incidents, latest first, preferring failures to planned exits."""
+    """Select the latest incidents, preferring failures to planned exits."""
     failures_first = sorted(state.incidents, key=lambda incident: (incident.is_planned, -incident.opened_at))
     return sorted(failures_first[:MAX_INCIDENTS_SHOWN], key=lambda incident: -incident.opened_at)
 
 
 def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float]]]:
-    """Return the unit (tokens or steps per second) and up to about 100 points of (time, mean throughput).
-
-    Each mean covers the time since the previous point, and each halt adds a point with the value 0. The unit is tokens
-    only if the tokens per step are known and the groups synchronize at every step.
-    """
+    """Return the unit of throughput, and points of (time, mean since the previous point)."""
     manifest = history.state.manifest
     if manifest.tokens_per_step and manifest.sync_every == 1:
         unit = "tokens per second"
@@ -180,7 +174,7 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
 
 
 def _halt_times(history: RunHistory) -> list[float]:
-    """Return the middle of each period in which no group trained, between two periods in which one did."""
+    """Return the middle of each gap in which no group trained."""
     spans = (span for lane in history.lanes.values() for span in lane)
     active = sorted((span.start, span.end) for span in spans if span.activity in ("training", "validating"))
     ends = itertools.accumulate((end for _, end in active), max)
@@ -188,7 +182,7 @@ def _halt_times(history: RunHistory) -> list[float]:
 
 
 def _thin_out(commits: Sequence[tuple[float, int]], interval: float) -> list[tuple[float, int]]:
-    """Return the first and the last commit, and those between them that are more than ``interval`` seconds apart."""
+    """Space the commits ``interval`` seconds apart, keeping the first and the last."""
     points = [commits[0]]
     last_time, _ = commits[-1]
     for t, step in commits:
@@ -200,7 +194,7 @@ def _thin_out(commits: Sequence[tuple[float, int]], interval: float) -> list[tup
 
 
 def _restart_began_at(incident: Incident) -> float:
-    """Return when a group began to wait for its restart, which excludes the time taken to detect a silent failure."""
+    """Return when a restart began, excluding the time to detect a silent failure."""
     detected_at = incident.detected_at or incident.opened_at
     return detected_at if incident.cause in SILENT_CAUSES else incident.first_symptom_at
 
@@ -221,11 +215,7 @@ def _restart_phases(incident: Incident) -> dict[str, float]:
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
-    """Return the seconds spent in each startup phase during a typical restart.
-
-    This is the recovery with the median total duration. If no recovery was timed, it is the median among the groups'
-    latest starts. The result is empty if no start was timed either.
-    """
+    """Return the seconds per startup phase of the restart with the median duration."""
     first_starts = [
         group.latest_attempt.startup_phases for group in state.groups.values() if group.latest_attempt.startup_phases
     ]

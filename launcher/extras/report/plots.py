@@ -63,7 +63,7 @@ def plot_by_step(
     *,
     width: float,
 ) -> Markup:
-    """Return an SVG plot of a metric and any validation losses by step, shading the step ranges in ``outages``."""
+    """Plot a metric by step, shading the step ranges in ``outages``."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(width, CURVE_HEIGHT), layout="constrained")
         axes = figure.subplots()
@@ -78,7 +78,6 @@ def plot_by_step(
 
 
 def _sorted_points(losses: Mapping[int, float]) -> tuple[list[int], list[float]]:
-    """Return ``(steps, losses)`` as two lists sorted by step."""
     steps = sorted(losses)
     return steps, [losses[step] for step in steps]
 
@@ -92,7 +91,7 @@ def plot_timeline(
     *,
     width: float,
 ) -> Markup:
-    """Return an SVG plot with an activity bar per group (at least one is required) above the throughput over time.
+    """Plot an activity bar per group above the throughput. ``lanes`` must not be empty.
 
     Each item of ``speeds`` is the end time of a measurement interval and its value. ``outages`` are the time ranges in
     which a replica group was missing.
@@ -113,7 +112,6 @@ def plot_timeline(
 
 
 def _draw_bars(axes: Axes, lanes: Mapping[int, Sequence[ActivitySpan]], label_interval: int) -> None:
-    """Draw one bar per replica group, labeling every ``label_interval``-th bar with its group number."""
     for row, lane in enumerate(lanes.values()):
         # Spans have a border and losses are drawn last, so that even a brief loss in a long run is visible.
         spans = sorted(lane, key=lambda span: span.activity in ("stalled", "lost"))
@@ -134,7 +132,6 @@ def _draw_bars(axes: Axes, lanes: Mapping[int, Sequence[ActivitySpan]], label_in
 
 
 def _draw_throughput(axes: Axes, unit: str, speeds: Sequence[tuple[float, float]]) -> None:
-    """Draw ``speeds``, pairs of Unix time and throughput, as a filled step curve titled ``unit``."""
     times = [t / DAY_SECONDS for t, _ in speeds]
     values = [value for _, value in speeds]
     axes.fill_between(times, values, step="pre", color=COLORS["curve"], alpha=0.25, linewidth=0)
@@ -146,7 +143,6 @@ def _draw_throughput(axes: Axes, unit: str, speeds: Sequence[tuple[float, float]
 
 
 def _shade_outages(axes: Axes, outages: Sequence[tuple[float, float]]) -> None:
-    """Shade each ``(start, end)`` range of the x axis over the plot's full height."""
     axes.broken_barh(
         [(start, end - start) for start, end in outages],
         (0.0, 1.0),

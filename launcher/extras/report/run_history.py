@@ -60,7 +60,7 @@ class RunHistory:
 
 
 def read_history(run: RunDir) -> RunHistory:
-    """Replay a run's logs, query Slurm and the lighthouse, and list its checkpoints to collect the report's data."""
+    """Collect the report's data from the logs, Slurm, the lighthouse and the checkpoints."""
     with Watcher.for_run(run, Slurm()) as watcher:
         watcher.poll(final=True)
         snapshot = watcher.snapshot()
@@ -93,7 +93,7 @@ def read_history(run: RunDir) -> RunHistory:
 
 
 def _read_excerpts(run: RunDir, state: RunState) -> dict[str, list[str]]:
-    """Read the end of the logs of the latest failures, skipping logs that are missing or unreadable."""
+    """Read the end of the logs of the latest failures."""
     excerpts = {}
     for incident in [each for each in state.incidents if each.log_path and not each.is_planned][-MAX_EXCERPTS:]:
         if path := locate_rank_log(run, incident.log_path):
@@ -103,7 +103,7 @@ def _read_excerpts(run: RunDir, state: RunState) -> dict[str, list[str]]:
 
 
 def _checkpoints_by_location(run: RunDir) -> dict[str, list[int]]:
-    """List the run's checkpoint steps on disk and in object storage, omitting locations that have none."""
+    """List the run's checkpoint steps on disk and in object storage."""
     folder = run.checkpoints
     on_disk = [step for step, _ in list_checkpoints(folder)]
     locations = {str(folder): on_disk, **uploader.uploaded_steps(run)}
@@ -111,7 +111,7 @@ def _checkpoints_by_location(run: RunDir) -> dict[str, list[int]]:
 
 
 def mark_stalls(spans: Sequence[ActivitySpan], stalls: Sequence[tuple[float, float]]) -> list[ActivitySpan]:
-    """Return the spans with the parts of "training" that lie within the sorted ``stalls`` relabeled as "stalled"."""
+    """Relabel the training time within ``stalls``, which must be sorted, as "stalled"."""
     marked = []
     for span in spans:
         start = span.start
@@ -125,7 +125,7 @@ def mark_stalls(spans: Sequence[ActivitySpan], stalls: Sequence[tuple[float, flo
 
 
 def activity_spans(changes: Sequence[tuple[float, str]], end: float) -> list[ActivitySpan]:
-    """Convert (time, activity) changes to spans, the last of which ends at ``end``. Empty activities are skipped."""
+    """Convert (time, activity) changes to spans."""
     changes_and_end = [*changes, (end, "")]
     return [
         ActivitySpan(activity, start, until)

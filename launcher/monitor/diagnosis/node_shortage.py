@@ -24,7 +24,7 @@ class _Task(NamedTuple):
 
 
 def find_node_shortage(snapshot: Snapshot) -> NodeShortage | None:
-    """Return the shortage if pending groups have no free node, and resuming a down or drained node would help."""
+    """Detect pending groups that could start if a down or drained node were resumed."""
     state = snapshot.state
     tasks = [_Task(job, state.group(job.task)) for job in snapshot.slurm.jobs if job.task is not None]
     pending = [task for task in tasks if _should_start(snapshot, task)]
@@ -51,7 +51,7 @@ def _should_start(snapshot: Snapshot, task: _Task) -> bool:
 
 
 def _nodes_in_partitions(snapshot: Snapshot, tasks: list[_Task]) -> list[Node]:
-    """Return the nodes that share a partition with a node on which the run's groups last ran."""
+    """Return the nodes that share a partition with one of the run's nodes."""
     used = [node for task in tasks for node in snapshot.nodes_of(task.group)]
     partitions = {partition for node in used for partition in node.partitions}
     return [node for node in snapshot.slurm.nodes.values() if partitions.intersection(node.partitions)]

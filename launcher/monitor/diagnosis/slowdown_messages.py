@@ -31,7 +31,6 @@ ALL_GROUPS_MESSAGES = {
 
 
 def describe_slowdown(slowdown: Slowdown, now: float) -> str:
-    """Return a message with the slowdown's size, start time, cause and advice."""
     is_old = now - slowdown.since > 12 * 3600
     return (
         f"{slowdown.relative_increase:.0%} slower since {format_time(slowdown.since, date=is_old)}: "

@@ -42,10 +42,7 @@ class _Row(NamedTuple):
 
 
 def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text]:
-    """Render the groups in about ``height`` lines, preferring those in trouble.
-
-    Only the node column shrinks. A detail that does not fit in its row is printed below it.
-    """
+    """Render the groups in about ``height`` lines, preferring those in trouble."""
     rows = _collect_rows(snapshot)
     cells = [["replica", "state", "since", "node", "attempt", snapshot.state.step_unit]]
     cells += [_format_cells(snapshot, row) for row in rows]
@@ -97,7 +94,7 @@ def _summarize_rows(rows: Sequence[_Row]) -> Text:
 
 
 def _collect_rows(snapshot: Snapshot) -> list[_Row]:
-    """Return a row per group or, in a large run, per situation. The groups that are in trouble come first."""
+    """Return a row per group or, in a large run, per situation, with problems first."""
     jobs = snapshot.reported_tasks()
     states = snapshot.reported_states()
     is_large = len(states) > MAX_SEPARATE_ROWS
@@ -141,7 +138,6 @@ def _describe_start(job: Job, now: float) -> str:
 
 
 def _format_cells(snapshot: Snapshot, row: _Row) -> list[str]:
-    """Return a row's group numbers, state, time in that state, nodes, attempt and step."""
     since = max(_shown_since(group, row.state) for group in row.groups)
     has_duration = since and row.state not in _ENDED and not snapshot.has_ended
     duration = format_duration(snapshot.observed_at - since) if has_duration else ""

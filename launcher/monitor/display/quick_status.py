@@ -29,7 +29,7 @@ UNKNOWN_VERDICT = "UNKNOWN"
 
 
 def publish_status(run: RunDir, snapshot: Snapshot) -> None:
-    """Store the status of a final snapshot, or raise KitError or OSError."""
+    """Store the status of a final snapshot."""
     findings = diagnose(snapshot)
     is_final = snapshot.has_ended or snapshot.state.finished
     jobs = [] if snapshot.state.finished else snapshot.slurm.jobs  # Slurm is not queried after the finish.
@@ -47,7 +47,7 @@ def publish_status(run: RunDir, snapshot: Snapshot) -> None:
 
 
 def find_quick_status(run: RunDir, slurm: Slurm) -> PublishedStatus | None:
-    """Return the guardian's status if it is current and this process cannot use the replay cache."""
+    """Return the guardian's current status if this process cannot use the replay cache."""
     published = read_current_status(run)
     if published is None:
         return None

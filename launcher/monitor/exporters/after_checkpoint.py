@@ -25,7 +25,7 @@ from launcher.run.guardian_heartbeat import is_guardian_running
 
 
 def main(run: RunDir, mark: Path) -> None:
-    """Run the command after the run's earlier ones, and delete ``mark`` once its result is reported."""
+    """Run the command after the run's earlier ones, and then delete ``mark``."""
     os.nice(10)
     held = os.open(mark.with_name(".lock"), os.O_WRONLY | os.O_CREAT, 0o644)  # Held until exit.
     with ignore_errors(OSError):  # The file system may not support locks.

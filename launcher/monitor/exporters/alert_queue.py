@@ -39,7 +39,6 @@ Result = tuple[int, str]
 
 
 def is_rate_limited(result: Result) -> bool:
-    """Return True if the command failed with a rate limit error."""
     exit_code, output = result
     return exit_code != 0 and RATE_LIMITED.search(output) is not None
 
@@ -53,14 +52,12 @@ def send_all(
     """
 
     def run(variables: Mapping[str, str]) -> Result:
-        """Run the command once, and copy its output to stdout."""
         exit_code, output = run_alert_command(command, variables, timeout)
         with ignore_errors(OSError):  # The disk may be full.
             os.write(sys.stdout.fileno(), output.encode(errors="replace"))
         return exit_code, output
 
     def send(variables: Mapping[str, str]) -> Future[Result]:
-        """Start the command, and wait for it unless it is slow."""
         attempt = pool.submit(run, variables)
         wait([attempt], SLOW_COMMAND_SECONDS)
         return attempt
@@ -81,9 +78,9 @@ def send_all(
 
 
 def main() -> None:
-    """Send the alerts that stdin describes as JSON. The exit code is that of the first failed command.
+    """Send the alerts that stdin describes as JSON, after the run's earlier batches.
 
-    Before sending, wait up to 5 minutes for the run's earlier batches.
+    The exit code is that of the first failed command.
     """
     request = json.load(sys.stdin)
     lock_path = Path(request["lock"])  # Its modification time records when the previous batch ended.

@@ -18,11 +18,7 @@ class PrometheusExporter(Collector):
     """Serves the metrics at ``http://ADDRESS:PORT/metrics`` from a prometheus_client thread."""
 
     def __init__(self, endpoint: str) -> None:
-        """Start an HTTP server thread on ``endpoint`` (localhost if it is only a port), or raise UsageError.
-
-        ``endpoint`` is ``PORT`` or ``ADDRESS:PORT``. An IPv6 address may be in brackets. The error means that the
-        endpoint is invalid or unavailable.
-        """
+        """Start an HTTP server thread on ``[ADDRESS:]PORT``, by default on localhost."""
         self._metrics: dict[str, float] = {}
         registry = CollectorRegistry()
         registry.register(self)
@@ -37,15 +33,12 @@ class PrometheusExporter(Collector):
             ) from error
 
     def publish(self, state: RunState, findings: Sequence[Finding]) -> None:
-        """Replace the metrics that later scrapes return."""
         self._metrics = exported_metrics(state, findings)
 
     def close(self) -> None:
-        """Stop the HTTP server and release its port."""
         self.server.shutdown()
         self.server.server_close()
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """Yield the most recently published metrics as gauges with the prefix ``tft_``."""
         for name, value in self._metrics.items():
             yield GaugeMetricFamily(f"tft_{name}", name.replace("_", " "), value=value)

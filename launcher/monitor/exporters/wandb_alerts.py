@@ -80,7 +80,6 @@ class WandbAlertQueue:
 
 
 def alert_title(alert: Finding) -> str:
-    """Return a short title with the alert's kind and subject."""
     if alert.kind == "replica_lost":
         return f"replica {alert.replica} is lost"
     if alert.kind == "replica_recovered":

@@ -37,7 +37,7 @@ class LogFile:
     def __init__(
         self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, clock_offset: float | None = None
     ) -> None:
-        """Prepare to parse ``path`` with ``reader`` (as JSON events if None), subtracting ``clock_offset`` from times.
+        """Prepare to parse ``path``.
 
         Args:
             reader: The parser for a text log, or None if the file contains JSON events.
@@ -56,9 +56,9 @@ class LogFile:
         self._lines = LineReader(path, is_static=clock_offset is not None)
 
     def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
-        """Yield new clock-corrected events, thinning out old routine ones, and store any error in ``read_errors``.
+        """Yield the new clock-corrected events, and store any error in ``read_errors``.
 
-        Only JSON event logs are thinned out. An event without a time inherits the time of the previous event.
+        Old routine events of a JSON log are thinned out.
         """
         try:
             for data, is_past in self._lines.read_blocks():
@@ -78,7 +78,6 @@ class EventSource:
     """A set of log files that are read together as one event stream."""
 
     def __init__(self, logs: Sequence[LogFile] = ()) -> None:
-        """Prepare to read ``logs``, without opening them yet."""
         self.read_errors: dict[str, str] = {}
         """Error messages from the latest read, keyed by path."""
         self.clock_offsets: Mapping[Path, float] = {}
@@ -122,10 +121,10 @@ class EventSource:
                     yield from log.reader.trailing_events()
 
     def _discover_files(self) -> None:
-        """Do nothing. Subclasses override this hook to update the list of log files before each read."""
+        """Update the list of log files before each read. Subclasses override this."""
 
     def _validate_files(self) -> None:
-        """Do nothing. Subclasses override this hook to check the content of the logs after each read."""
+        """Check the content of the logs after each read. Subclasses override this."""
 
 
 def _is_due(log: LogFile, training: Collection[int]) -> bool:
@@ -146,17 +145,13 @@ class RunDirSource(EventSource):
     """
 
     def __init__(self, folder: Path) -> None:
-        """Prepare to read the logs in ``folder``, which is not listed until the first read."""
         super().__init__()
         self._folder = folder
         self._names: set[str] | None = None
         """The previous listing."""
 
     def _discover_files(self) -> None:
-        """Update the list of logs, and check the marker files.
-
-        If the run directory cannot be listed, the error is stored in ``read_errors`` and nothing else changes.
-        """
+        """Update the list of logs, and check the marker files."""
         try:
             names = set(os.listdir(self._folder))
         except OSError as error:
@@ -206,7 +201,6 @@ def unrotated_name(name: str) -> str:
 
 
 def is_event_log(path: Path) -> bool:
-    """Return True if the file name indicates JSON events instead of a text log."""
     return unrotated_name(path.name).endswith(".jsonl")
 
 

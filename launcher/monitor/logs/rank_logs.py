@@ -52,7 +52,7 @@ def find_latest_failure(run: RunDir, state: RunState) -> FailureLog | None:
 
 
 def find_rank_log(run: RunDir, state: RunState, replica: int, rank: int, attempt: int | None) -> Path:
-    """Return a rank's log, or raise UsageError. The default is the latest attempt that has one."""
+    """Return a rank's log, by default from the latest attempt that has one."""
     attempts = [attempt] if attempt else range(state.groups[replica].attempt, 0, -1)
     for number in attempts:
         path = run.rank_log_dir(replica, number) / f"{rank}.log"
@@ -63,7 +63,7 @@ def find_rank_log(run: RunDir, state: RunState, replica: int, rank: int, attempt
 
 
 def read_tail(path: Path, lines: int) -> tuple[list[str], int]:
-    """Return a file's last ``lines`` lines and its size, or raise OSError. At most 16 MiB are read."""
+    """Return a file's last lines and its size, reading at most 16 MiB."""
     with path.open("rb") as file:
         size = start = file.seek(0, os.SEEK_END)
         blocks: list[bytes] = []

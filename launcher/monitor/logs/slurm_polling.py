@@ -39,9 +39,8 @@ NODE_CACHE_SECONDS = 60.0
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
     """Query the run's tasks, nodes, disk, lighthouse and guardian.
 
-    The disk is checked with a test write, and the lighthouse is probed only if the run may be active. Their errors are
-    stored in the result. Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node
-    data uses `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
+    Errors are stored in the result. The disk is checked with a test write. ``max_age`` is the age in seconds that
+    cached task data may have.
     """
     started_at = time.time()
     task_client = slurm.with_shared_cache(max_age)
@@ -106,7 +105,7 @@ def _with_lighthouse_status(status: ClusterStatus, run: RunDir) -> ClusterStatus
 
 
 def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield events for the requeues, exits, node failures and suspensions in ``status`` that ``state`` lacks."""
+    """Yield events for the changes in ``status`` that ``state`` lacks."""
     yield from _requeue_events(state, status)
     yield from _task_end_events(state, status)
     yield from _task_stop_events(state, status)
@@ -115,10 +114,7 @@ def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event
 
 
 def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield an event for each group whose task is pending again.
-
-    Groups that are already marked REQUEUED or DONE are skipped.
-    """
+    """Yield an event for each group whose task is pending again."""
     known = (GroupState.REQUEUED, GroupState.DONE)
     for job in status.jobs:
         group = None if job.task is None else state.groups.get(job.task)
@@ -148,7 +144,7 @@ def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
 
 
 def _task_stop_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``task_stopped`` event for each unfinished group whose last task ends without a failure."""
+    """Yield an event for each unfinished group whose last task ends without a failure."""
     for job in status.jobs:
         group = None if job.task is None else state.groups.get(job.task)
         if group is None or group.state is GroupState.DONE or not was_stopped(job, status.queried_at):
@@ -164,11 +160,7 @@ def _task_stop_events(state: RunState, status: ClusterStatus) -> Iterator[Event]
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield an event for each open incident with a failed node.
-
-    The event is yielded only if it adds information: the incident has no host yet, or the node was cut off and no
-    evidence shows that.
-    """
+    """Yield an event for each failed node that adds information to an open incident."""
     for incident in state.recent_incidents:
         nodes = [status.nodes[name] for name in incident.nodes if name in status.nodes]
         bad_node = next((node for node in nodes if not (node.is_up and node.is_responding)), None)

@@ -50,7 +50,6 @@ class Culprit:
 
     @classmethod
     def from_event(cls, event: BlameEvent) -> Self:
-        """Build the culprit from a ``hang`` or ``held_up`` event, using -1 or an empty string for missing fields."""
         return cls(
             text=event.text,
             rank=event.rank,
@@ -63,5 +62,4 @@ class Culprit:
 
 
 def parse_stacks(entries: Iterable[dict[str, Any]]) -> tuple[StackSummary, ...]:
-    """Convert the stack entries of an event or a launcher's response to `StackSummary` objects."""
     return tuple(StackSummary(**{**entry, "lines": tuple(entry["lines"])}) for entry in entries)

@@ -104,7 +104,7 @@ class SizeAccount:
 
     @property
     def step_seconds(self) -> float:
-        """The healthy step time. If the run was never complete, its actual step time, or 0 if that is unknown too."""
+        """The healthy step time, or else the actual one, or 0 if both are unknown."""
         return self.complete.typical() or self.incomplete.typical()
 
 
@@ -131,7 +131,7 @@ class GoodputLedger:
         return self.recent_commits[-1][1] if self.recent_commits else 0
 
     def is_next_step(self, step: int) -> bool:
-        """Return True if no group has reported the completion of ``step`` since the latest rollback."""
+        """Return True if no group has completed ``step`` since the latest rollback."""
         return not self.recent_commits or step > self.recent_commits[-1][1]
 
     def record_rollback(self, step: int) -> None:

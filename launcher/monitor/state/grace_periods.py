@@ -15,13 +15,13 @@ def is_retrying_data(attempt: AttemptState) -> bool:
 
 
 def set_rank_grace(attempt: AttemptState, rank: int, operation: str, until: float) -> None:
-    """Replace one rank's grace period. The group's period lasts until those of all its ranks have ended."""
+    """Replace one rank's grace period. The group's lasts until all ranks' have ended."""
     attempt.busy_ranks[rank] = (operation, until)
     attempt.grace_until = max(end for _, end in attempt.busy_ranks.values())
 
 
 def set_group_grace(attempt: AttemptState, until: float) -> None:
-    """Replace the ranks' grace periods after the group's progress, because some operations report no end."""
+    """Reset the ranks' grace periods on progress, since some operations report no end."""
     # A rank may start to retry before rank 0 has reported the previous step.
     retries = {
         rank: (operation, end) for rank, (operation, end) in attempt.busy_ranks.items() if operation == DATA_RETRY

@@ -25,7 +25,6 @@ class TrainingProgress:
     """Completion time and number of each recent step."""
 
     def record_step(self, t: float, step: int) -> None:
-        """Add a speed sample for a new step, and drop expired ones."""
         if self.step_times:
             latest_t, latest_step = self.step_times[-1]
             if step <= latest_step or t <= latest_t:
@@ -36,11 +35,7 @@ class TrainingProgress:
             self.step_times.popleft()
 
     def record_loss(self, step: int, loss: float) -> None:
-        """Record the loss of a new step, and update ``loss_spike`` if the loss is finite.
-
-        A step that is not later than the previous one is ignored. The exception is step 0, which means that the step is
-        unknown.
-        """
+        """Record the loss of a new step. Step 0 means that the step is unknown."""
         is_old_step = self.loss is not None and step <= self.loss[0]
         if is_old_step and step != 0:
             return
@@ -49,7 +44,6 @@ class TrainingProgress:
 
     @property
     def loss_spike(self) -> LossSpike | None:
-        """The ongoing spike, if any."""
         return self.loss_trend.spike
 
     @property

@@ -92,7 +92,7 @@ class TimingSample:
 
     @property
     def exchange(self) -> float:
-        """Median gradient exchange time across the groups, in seconds."""
+        """The median gradient exchange time in seconds."""
         return statistics.median(timing.exchange for timing in self.groups.values())
 
     @property
@@ -101,10 +101,7 @@ class TimingSample:
         return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
-        """Return the fraction by which a slower-than-median group lengthens the step.
-
-        A delay of at most `MIN_STEP_DELAY_SECONDS` counts as 0.
-        """
+        """Return the fraction by which a slower-than-median group lengthens the step."""
         median = statistics.median_low(timing.local_seconds for timing in self.groups.values())
         extra = self.groups[replica].local_seconds - median
         return extra / (self.step - extra) if extra > MIN_STEP_DELAY_SECONDS else 0.0
@@ -150,7 +147,6 @@ def median_sample(samples: Sequence[TimingSample]) -> TimingSample:
 
 
 def _median_timing(timings: Sequence[StepTimeSample]) -> StepTimeSample:
-    """Return the median of each measurement, with the latest host names."""
     send_rates = [timing.send_rate for timing in timings if not math.isnan(timing.send_rate)]
     return timings[-1]._replace(
         read=statistics.median(timing.read for timing in timings),
@@ -172,9 +168,8 @@ def candidate_slowdowns(
 ) -> Iterator[tuple[Slowdown, list[float]]]:
     """Yield each possible cause, with its relative slowdown in every recent sample.
 
-    The most specific cause comes first: the slowest group, then a group with a slow network, then all groups. The first
-    and last are yielded even if nothing is slow, so the caller must compare the values with a threshold. The caller
-    must also set ``since``, which is 0.
+    The most specific cause comes first. Causes are yielded even if nothing is slow, so the caller must apply a
+    threshold. The caller must also set ``since``.
     """
     before = median_sample(baseline)
     now = median_sample(recent)
@@ -200,10 +195,7 @@ def candidate_slowdowns(
 
 
 def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str, float, float]:
-    """Return the local phase that grew most, with its old and new seconds.
-
-    The phase is ``processors`` instead of ``compute`` if waiting for CPUs explains over a third of the increase.
-    """
+    """Return the local phase that grew most, with its old and new seconds."""
     part = max(("read", "compute", "other"), key=lambda part: getattr(now, part) - getattr(before, part))
     baseline_seconds = getattr(before, part)
     seconds = getattr(now, part)
@@ -214,11 +206,7 @@ def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str,
 
 
 def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
-    """Return the group whose network has become much slower, or None.
-
-    Only the group with the lowest send rate is considered. Both the other groups' median rate and its own rate in
-    ``before`` must be more than `SLOW_NETWORK_FACTOR` times its current rate.
-    """
+    """Return the group whose network has become much slower, or None."""
     sends = {replica: timing.send_rate for replica, timing in now.groups.items() if not math.isnan(timing.send_rate)}
     if len(sends) < 2:
         return None
@@ -239,12 +227,7 @@ class SlowSaveDetector:
     """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
-        """Record a save, and return a `Slowdown` if the last three were slow.
-
-        Also updates the baseline. Each of the three saves must take at least twice the baseline and exceed it by
-        `MIN_SAVE_DELAY_SECONDS`, and their extra time must be at least `MIN_SAVE_COST_FRACTION` of the elapsed time.
-        Otherwise, the result is None.
-        """
+        """Record a save, and return a `Slowdown` if the latest saves were slow."""
         self.recent_saves.append((t, seconds))
         durations = [seconds for _, seconds in self.recent_saves][-SAVE_WINDOW:]
         before = self.baseline_seconds
@@ -287,16 +270,11 @@ class SlowdownDetector:
     """Baseline samples for each set of replica groups, with the most recently used set last."""
 
     def has_baseline(self, part: str) -> bool:
-        """Return True if there are enough measurements to detect a slowdown of the phase ``part``.
-
-        The phase ``save`` requires earlier saves. Any other phase requires earlier steps of the current set of groups.
-        """
         if part == "save":
             return self.saves.baseline_seconds < math.inf
         return len(self._baselines.get(self._members, ())) >= RECENT_SAMPLES
 
     def reportable_slowdowns(self, now: float) -> list[Slowdown]:
-        """Return the slowdowns that one group causes or that have lasted."""
         reportable = []
         for slowdown in (self.step_slowdown, self.save_slowdown):
             if slowdown is None:
@@ -307,14 +285,12 @@ class SlowdownDetector:
         return reportable
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> None:
-        """Record a checkpoint save, and set or clear `save_slowdown`."""
         self.save_slowdown = self.saves.record_save(t, seconds, replica, host)
 
     def record_timing(self, t: float, replica: int, rank: int, timing: StepTimeSample, members: Iterable[int]) -> None:
-        """Record a rank's timing, resetting if ``members`` changed, and periodically update `step_slowdown`.
+        """Record a rank's timing, and periodically update `step_slowdown`.
 
-        ``members`` are the replica groups that currently train together. If they change, the current slowdown and
-        recent samples are cleared, and the next `WARMUP_SAMPLES` samples are discarded.
+        ``members`` are the replica groups that currently train together.
         """
         current_members = frozenset(members)
         if current_members != self._members:  # Timings are comparable only within the same set of groups.
@@ -345,7 +321,7 @@ class SlowdownDetector:
         return min(max(MIN_SAMPLE_INTERVAL_SECONDS, (t - self._started_at) / 24), MAX_SAMPLE_INTERVAL_SECONDS)
 
     def _add_sample(self, latest: TimingSample) -> None:
-        """Add a sample and update `step_slowdown`. The oldest recent sample may move to the baseline."""
+        """Add a sample, and update the baseline and `step_slowdown`."""
         baseline = self._select_baseline()
         had_slow_group = self.step_slowdown is not None and self.step_slowdown.replica is not None
         may_extend_baseline = len(baseline) < MAX_BASELINE_SAMPLES and not had_slow_group
@@ -369,11 +345,7 @@ class SlowdownDetector:
         return baseline
 
     def _detect_slowdown(self, baseline: Sequence[TimingSample]) -> Slowdown | None:
-        """Compare the recent samples with ``baseline``, and return the most specific slowdown found, or None.
-
-        A new slowdown must show in every recent sample, and its threshold is higher while the sampling interval is
-        short. A known slowdown of one group remains in effect until its median drops to half of `SLOWDOWN_THRESHOLD`.
-        """
+        """Return the most specific slowdown that the recent samples show."""
         before = self.step_slowdown
         interval = self._sample_interval(self._recent_samples[-1].t)
         needed = SLOWDOWN_THRESHOLD * math.cbrt(MAX_SAMPLE_INTERVAL_SECONDS / interval)

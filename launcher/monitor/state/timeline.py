@@ -18,7 +18,6 @@ class Curve:
     points: dict[int, float] = field(default_factory=dict)
 
     def add(self, step: int, value: float) -> None:
-        """Store a value, which replaces an earlier one of the same step."""
         self.points[step] = value
         if len(self.points) > MAX_CURVE_POINTS:
             self._thin_out()

@@ -71,12 +71,10 @@ class CollectiveCall(NamedTuple):
     done: bool = False
 
     def __str__(self) -> str:
-        """Return the operation and its sequence number, such as ``all_gather 812``."""
         return f"{self.name} {self.number}"
 
     @property
     def is_cross_replica(self) -> bool:
-        """True if the collective is between replica groups rather than within this one."""
         return self.group.startswith(CROSS_REPLICA_PREFIX)
 
 
@@ -87,7 +85,6 @@ class StackFrame:
     function: str
 
     def __str__(self) -> str:
-        """Return the file's base name and the line number, such as ``my_loss.py:40``."""
         return f"{PurePath(self.file).name}:{self.line}"
 
 
@@ -133,23 +130,17 @@ class RankSnapshot:
 
     @property
     def pending_calls(self) -> list[CollectiveCall]:
-        """The collectives that the rank has entered and that have not completed."""
         return [call for call in self.calls if not call.done]
 
     @property
     def wait_target(self) -> WaitTarget:
-        """What the rank is probably waiting for, judged from its collectives, its stack and `seems_to_wait`."""
         if self.pending_calls or is_in_distributed_code(self.stack):
             return WaitTarget.OTHERS
         return self.seems_to_wait
 
     @property
     def line(self) -> StackFrame | None:
-        """The stack frame that best shows where the rank is, or None without a stack.
-
-        This is the innermost frame of user code, or else of the launcher, or else of any code. Frames of the fault
-        injection code for drills are skipped.
-        """
+        """The stack frame that best shows where the rank is."""
         # Skip the function in which a drill hangs: its caller is the frame of interest.
         stack = [frame for frame in self.stack if not frame.file.endswith("launcher/train/runtime/injected_faults.py")]
         own_code = [frame for frame in stack if not (is_site_package(frame.file) or is_stdlib(frame.file))]
@@ -158,21 +149,17 @@ class RankSnapshot:
 
 
 def is_site_package(file: str) -> bool:
-    """Guess from its path whether a source file belongs to an installed package."""
     return "/site-packages/" in file or "/dist-packages/" in file
 
 
 def is_stdlib(file: str) -> bool:
-    """Guess from its path whether a source file is in the standard library, counting names like ``<string>``."""
     return not is_site_package(file) and ("/lib/python3" in file or file.startswith("<"))
 
 
 def is_in_distributed_code(stack: Sequence[StackFrame]) -> bool:
-    """Guess from its path whether the innermost frame outside the standard library communicates between ranks.
+    """Guess whether the innermost non-stdlib frame communicates between ranks.
 
-    It does not matter how that code waits, whether on a Python lock or on the GPU. Outer frames are ignored, because a
-    distributed library can call code that computes, such as a pipeline stage. Frames of a function named
-    ``synchronize`` are skipped.
+    Outer frames are ignored, because a distributed library can call code that computes, such as a pipeline stage.
     """
     for frame in stack:
         # For ``synchronize``, the caller shows why the rank is waiting for the GPU.
@@ -213,7 +200,7 @@ class Blame:
 
     @property
     def line(self) -> StackFrame | None:
-        """The line that all faulty ranks are executing, or None if it differs or is unknown."""
+        """The line that all faulty ranks are executing, if they share one."""
         first, *others = (rank.line for rank in self.ranks)
         return first if all(line == first for line in others) else None
 
@@ -231,7 +218,6 @@ class Blame:
         return f"{who} {self.description}" + (f"; {'they' if are_several else 'it'} {where}" if self.line else "")
 
     def as_event(self) -> HeldUpEvent:
-        """Return a ``held_up`` event, with the node and GPU of the first faulty rank only."""
         first = self.ranks[0]
         location, file = "", ""
         if line := self.line:
@@ -250,7 +236,6 @@ class Blame:
 
 
 def format_call(call: CollectiveCall) -> str:
-    """Return a collective's name and sequence number, followed by its input shapes if they are known."""
     return f"{call} of {call.shape}" if call.shape else str(call)
 
 
@@ -258,14 +243,14 @@ def format_call(call: CollectiveCall) -> str:
 
 
 def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Guess which ranks cause an assumed hang. The result is None only if there are no ranks."""
+    """Guess which ranks cause an assumed hang."""
     if not ranks:
         return None
     return next(filter(None, _diagnose_hang(ranks)))
 
 
 def _diagnose_hang(ranks: Sequence[RankSnapshot]) -> Iterator[Blame | None]:
-    """Yield the result of each rule, from the strongest evidence to the weakest. The last rule always blames ranks."""
+    """Yield each rule's result, strongest evidence first. The last is never None."""
     running = [rank for rank in ranks if rank.trouble != EXITED]
     known = [rank for rank in running if rank.trouble != UNRESPONSIVE]
     stopped = [rank for rank in known if rank.trouble]
@@ -308,12 +293,10 @@ def _is_ambiguous(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot])
 
 
 def blame_without_evidence(ranks: Sequence[RankSnapshot]) -> Blame:
-    """Return a diagnosis that lists all ``ranks``, for a hang without evidence against any of them."""
     return Blame(fault=RankFault.ALONE, ranks=ranks, description="make no progress, and torch recorded no collectives")
 
 
 def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
-    """Return a diagnosis that names all ``ranks`` as equally suspect, for a hang in which none stands out."""
     lines_differ = len({rank.line for rank in ranks}) > 1
     return Blame(
         fault=RankFault.ALONE, ranks=ranks, description="are waiting, but not for each other" if lines_differ else ""
@@ -321,11 +304,7 @@ def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
 
 
 def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame ranks that are stopped, unresponsive or gone, or return None if ``failed`` is empty.
-
-    Only the ranks in ``failed`` with the same `RankSnapshot.trouble` as the first one are named. The diagnosis names
-    the collective in which the largest number of responsive ``ranks`` are waiting, if there is one.
-    """
+    """Blame ranks that are stopped, unresponsive or gone."""
     if not failed:
         return None
 
@@ -345,11 +324,7 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
 
 
 def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the suspect that has not entered a collective in which others wait, or return None if there is none.
-
-    Suspects that are themselves waiting for a rank in a collective are skipped. Of the remaining candidates, the one
-    for which the most ranks wait is named, along with those on the same line of code.
-    """
+    """Blame the suspects that have not entered a collective in which others wait."""
     # Each rank's latest collective number in each process group.
     latest_numbers = {
         rank.rank: {call.group: call.number for call in sorted(rank.calls, key=attrgetter("number"))} for rank in ranks
@@ -375,10 +350,6 @@ def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]
 
 
 def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the least blocked ranks in ``behind`` for keeping the other ranks waiting.
-
-    Returns None if ``behind`` is empty or contains all ``ranks``.
-    """
     if not behind or len(behind) == len(ranks):
         return None
     blamed = least_blocked_ranks(behind)
@@ -387,11 +358,7 @@ def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot])
 
 
 def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Return the likeliest culprits of a hang, judged by what each rank is waiting for.
-
-    Of the ranks with the lowest `WaitTarget`, these are the ones on the least common line of code. If every rank is
-    waiting for other ranks, all are returned. ``ranks`` must not be empty.
-    """
+    """Return the likeliest culprits among ``ranks``, which must not be empty."""
     least = min(rank.wait_target for rank in ranks)
     if least is WaitTarget.OTHERS:
         return list(ranks)
@@ -403,7 +370,7 @@ def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
 
 
 def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mapping[str, int]]) -> list[int]:
-    """Return the ranks that have not entered ``call`` yet, omitting those not known to belong to its process group.
+    """Return the ranks of the process group that have not entered ``call`` yet.
 
     ``latest_numbers`` holds each rank's latest collective number per process group.
 
@@ -416,11 +383,7 @@ def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mappin
 
 
 def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the ranks that called a different collective than most others, or return None if all calls match.
-
-    The earliest mismatch is reported. Each rank's last 200 calls are compared by `call_signature`, except for
-    cross-replica calls. Only the ranks on the same line as the first outlier are named.
-    """
+    """Blame the ranks that called a different collective than most others."""
     calls: defaultdict[tuple[str, int], dict[int, CollectiveCall]] = defaultdict(dict)
     for rank in ranks:
         for call in rank.calls[-200:]:
@@ -441,20 +404,16 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
 
 
 def call_signature(call: CollectiveCall) -> tuple[str, str]:
-    """Return the call's name and shape, with "" as the shape of a gather, scatter or all-to-all, where it may differ.
-
-    The result is compared across ranks.
-    """
+    """Return the parts of a call that must be equal on all ranks."""
     return call.name, "" if re.search("all_to_all|alltoall|gather|scatter", call.name) else call.shape
 
 
 def ranks_on_same_line(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Return the first rank and all others that are executing the same line."""
     return [rank for rank in ranks if rank.line == ranks[0].line]
 
 
 def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Blame | None:
-    """Return a diagnosis if a collective has been pending for over ``seconds`` and a culprit stands out, else None."""
+    """Diagnose a collective that has been pending for over ``seconds``."""
     since = min((call.t for rank in ranks for call in rank.pending_calls), default=now)
     if now - since <= seconds:
         return None
@@ -468,7 +427,7 @@ def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Bl
 
 
 def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Guess from the last minute of collectives which rank delays the others at least 20% of the time, or return None.
+    """Guess from the recent collectives which rank delays the others.
 
     Ranks that share a part of the model reach a collective at about the same time, unless one computes for longer. That
     rank's peers are then late for their collectives with other ranks, so the rank with the largest total across process
@@ -491,13 +450,9 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
 def collective_arrival_times(
     ranks: Sequence[RankSnapshot],
 ) -> Iterator[tuple[Sequence[RankSnapshot], Sequence[Mapping[int, float]], bool]]:
-    """Yield the times at which ranks entered their recent collectives, for each set of ranks that shares collectives.
+    """Yield the recent arrival times of each set of ranks that shares collectives.
 
-    Each item holds the ranks, a mapping from rank number to entry time for each collective, and whether the collectives
-    use NCCL. A set needs at least two ranks and 8 collectives within the replica group in the last 60 s.
-
-    The 60 s end at each rank's latest call, not now. A collective counts only if all ranks that used its process group
-    in that time have entered it.
+    Each item holds the ranks, each collective's entry times by rank, and whether the collectives use NCCL.
     """
     calls: defaultdict[tuple[str, int], dict[int, float]] = defaultdict(dict)
     members: defaultdict[str, set[int]] = defaultdict(set)
@@ -520,11 +475,9 @@ def collective_arrival_times(
 def find_late_rank(
     ranks: Sequence[RankSnapshot], collectives: Sequence[Mapping[int, float]], is_over_nccl: bool
 ) -> tuple[int, float]:
-    """Return the number of the rank that lags most, and the estimated fraction of time that others wait for it alone.
+    """Return the rank that lags most, and the fraction of time that others wait for it alone.
 
-    ``ranks`` must contain at least two ranks. The fraction is the rank's total delay minus that of the next slowest
-    rank, divided by the elapsed time, and can exceed 1. With NCCL, only increases in a rank's delay count. Otherwise,
-    delays are measured against ranks on the same node.
+    ``ranks`` must contain at least two ranks. The fraction is an estimate and can exceed 1.
     """
     # Each rank's delay at each collective in seconds, relative to the median arrival.
     typical = [statistics.median_low(times.values()) for times in collectives]
@@ -554,10 +507,7 @@ def find_late_rank(
 
 
 def summarize_stacks(ranks: Sequence[RankSnapshot], first: Sequence[RankSnapshot] = ()) -> list[dict[str, Any]]:
-    """Group ranks by line of code and state, and return one stack of up to 40 frames for each of the first 8 groups.
-
-    The ranks in ``first`` are listed first. The result is meant for an event or a response.
-    """
+    """Return one stack per line of code and state, starting with the ranks in ``first``."""
     groups: defaultdict[tuple[str, StackFrame | None], list[RankSnapshot]] = defaultdict(list)
     for rank in [*first, *ranks]:
         matching = groups[rank.trouble, rank.line]

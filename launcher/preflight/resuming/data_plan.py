@@ -50,7 +50,7 @@ class DataPlan:
 
 
 def plan_data(old: RunData, new: RunData, request: DataRequest, saved_digest: int) -> DataPlan:
-    """Continue each dataset that the old run has read, wherever it is now, and start every other one at its beginning.
+    """Plan where a resumed run continues in each dataset.
 
     The old phase continues, with the same samples as an uninterrupted run, unless a data setting changes or steps are
     skipped. A run with a fixed batch also starts a new phase after smaller steps, because its position in the data must
@@ -84,10 +84,7 @@ def plan_data(old: RunData, new: RunData, request: DataRequest, saved_digest: in
 
 
 def _find_changed(old: RunData, new: RunData, matches: Mapping[str, str], aliases: Mapping[str, str]) -> dict[str, str]:
-    """Map each old dataset that the new run appears to continue, although its contents differ, to its new path.
-
-    That is a dataset in the same location, or one that is gone while a dataset with the same folder name is new.
-    """
+    """Map each continued dataset whose contents have changed to its new path."""
     unmatched = [path for path in new.datasets if path not in matches.values()]
     changed = {}
     for path in (part.path for part in old.phase.parts if part.path not in matches):
@@ -100,7 +97,7 @@ def _find_changed(old: RunData, new: RunData, matches: Mapping[str, str], aliase
 
 
 def _contradicts_checkpoint(old: RunData, new: RunData, matches: Mapping[str, str], step: int, digest: int) -> bool:
-    """Return True if the old run lacks fingerprints, and the checkpoint's digest shows that its files were others."""
+    """Use the checkpoint's digest to detect changed files in a run without fingerprints."""
     files = {**{path: new.files[other] for path, other in matches.items()}, **old.files}
     # A checkpoint at the start of a phase has the digest of the phase before.
     if old.has_fingerprints or not digest or step == old.phase.start.step:
@@ -136,7 +133,7 @@ def _relocate(start: DataPosition, old: RunData, new: RunData, matches: Mapping[
 def _describe_position(
     old: RunData, new: RunData, phase: Phase, matches: Mapping[str, str], request: DataRequest
 ) -> Iterator[str]:
-    """Yield lines on skipped samples, and on the next sample of each dataset. Samples are numbered from 1."""
+    """Describe where each dataset continues. Samples are numbered from 1."""
     if request.skip_steps:
         yield (
             f"skipping the {request.skip_steps * old.phase.samples:,} samples that steps {request.step + 1:,} to "

@@ -14,7 +14,7 @@ from launcher.data.phases import Phase
 def summarize_data(
     config: JobConfig, phase: Phase, datasets: Mapping[str, Dataset], initial_step: int, micro_batches: int
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the ``datasets`` and ``phases`` fields of a `Plan`, and lines on the tokens and epochs of the run.
+    """Return the data fields of a `Plan`, and lines on the run's tokens and epochs.
 
     ``micro_batches`` is the size of a full step.
     """
@@ -59,7 +59,7 @@ def summarize_data(
 
 
 def _planned_shortfall(config: JobConfig, first_step: int, micro_batches: int) -> int:
-    """Return how many micro-batches a replay's steps from ``first_step`` on lack, or 0 if the run is no replay."""
+    """Count the micro-batches that a replay's steps from ``first_step`` on lack."""
     try:
         schedule = BatchSchedule.parse(config.training.batch_schedule, micro_batches)
     except ValueError:  # `schedule_rules.check_schedule` reports this.
@@ -68,7 +68,6 @@ def _planned_shortfall(config: JobConfig, first_step: int, micro_batches: int) -
 
 
 def format_epochs(name: str, epochs: float) -> str:
-    """Format the passes over a dataset, as a percentage if there is less than one."""
     if epochs < 1:
         return f"{'less than 0.1%' if epochs < 0.001 else f'{epochs:.1%}'} of {name}"
     digits = 0 if epochs >= 10 else 2

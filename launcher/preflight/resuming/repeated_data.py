@@ -12,7 +12,7 @@ from launcher.preflight.saved_run import DEFAULT_SEQ_LEN, SavedRun, find_saving_
 
 
 def repeated_data_warnings(old: SavedRun, data: RunData) -> Iterator[str]:
-    """Yield a warning if ``old``, or a run that it started from, read one of the datasets in the new run's order."""
+    """Warn if ``old`` or a predecessor read one of the datasets in the same order."""
     runs = _with_predecessors(old)
     phase = data.phase
     for run in runs:

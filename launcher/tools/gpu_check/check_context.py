@@ -81,7 +81,7 @@ class CheckContext:
 
     @property
     def folder(self) -> Path:
-        """The directory for the logs, data and runs of the checks, which keeps them apart from the user's runs."""
+        """The checks' directory, which keeps their files apart from the user's runs."""
         return Outputs(self.request.outputs).gpu_check
 
     def largest_model(self, limit: Model = LLAMA_8B) -> Model:
@@ -119,7 +119,6 @@ class CheckContext:
         return [*flags, *model.flags, "--training.seq_len=4096", "--training.mixed_precision_param=bfloat16"]
 
     def wait_for(self, condition: Callable[[], object], description: str) -> None:
-        """Poll until ``condition`` is true, or raise TimeoutError with ``description``."""
         seconds = EVENT_TIMEOUT_SECONDS * self.request.patience
         if not wait_until(lambda: bool(condition()), seconds, interval=0.1):
             raise TimeoutError(f"waited {seconds:.0f} s for {description}")

@@ -36,7 +36,6 @@ MAX_PATIENCE = 1000.0
 
 
 def build_request(settings: Settings, *, only: str, full: bool, patience: float, is_small: bool) -> CheckRequest:
-    """Return the request for the command's options, or raise UsageError. A check on CPUs is always small."""
     if not MIN_PATIENCE <= patience <= MAX_PATIENCE:
         raise UsageError(f"--patience must be between {MIN_PATIENCE:g} and {MAX_PATIENCE:g}, such as 3")
     return CheckRequest(
@@ -70,7 +69,7 @@ def run_gpu_check(request: CheckRequest, settings: Settings, where: str, wait: f
 
 
 def job_flags(request: CheckRequest, settings: Settings) -> list[str]:
-    """Return the sbatch flags of a replica group, but for one node and with the time limit of the checks."""
+    """Adapt a replica group's sbatch flags to the check's one-node job."""
     startup = image.LOAD_TIMEOUT_SECONDS if image.uses_pyxis(settings.container) else JOB_STARTUP_SECONDS
     flags = [flag for flag in flags_for_nodes(settings, 1) if not flag.startswith(("--no-kill", "--time="))]
     return [*flags, "--no-requeue", f"--time={math.ceil((request.seconds + startup) / 60)}"]

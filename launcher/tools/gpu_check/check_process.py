@@ -65,7 +65,7 @@ def run_check(check: Check, context: CheckContext) -> CheckOutcome:
 
 
 def _stop_process_group(process: subprocess.Popen[bytes], grace_seconds: float) -> None:
-    """Interrupt a running check so that it cancels its runs, and kill its process group after ``grace_seconds``."""
+    """Interrupt a check so that it cancels its runs, and then kill its processes."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -89,7 +89,7 @@ def print_logs_on_error(*logs: Path) -> Iterator[None]:
 
 
 def main(function: str, lines_path: str, context_json: str) -> int:
-    """Call a check in this process, write each line as soon as it is yielded, and return the exit code."""
+    """Run a check in this process, and write each line as soon as it is yielded."""
     die_with_parent()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # Shells make background commands ignore it.
     context = TypeAdapter(CheckContext).validate_json(context_json)

@@ -37,7 +37,7 @@ NO_WARNINGS_ENV = {"NCCL_DEBUG": "VERSION"}
 
 
 def check_exchange(context: CheckContext) -> Iterator[str]:
-    """Stress the built-in trainer's exchange without and with overlap, and record whether overlap passed."""
+    """Stress the built-in trainer's exchange, and record whether overlap passed."""
     outputs = Outputs(context.request.outputs)
     is_recorded = not context.request.is_small
     if is_recorded:
@@ -77,9 +77,10 @@ def check_exchange(context: CheckContext) -> Iterator[str]:
 
 
 def check_averages(context: CheckContext) -> Iterator[str]:
-    """Stress one all-reduce per gradient, as in torchtitan's trainer, with the launcher's and torchft's process group.
+    """Stress one all-reduce per gradient, as in torchtitan's trainer.
 
-    Only the launcher's group has to pass. `launcher.train.exchange.nccl` explains how the two differ.
+    Only the launcher's process group has to pass. `launcher.train.exchange.nccl` explains how it differs from
+    torchft's.
     """
     result = stress(context, "allreduce", {**NO_WATCHDOG_ENV, **ORDERED_LAUNCH_ENV})
     yield f"- the kit's process group: {_describe(result)}"
@@ -92,7 +93,7 @@ def check_averages(context: CheckContext) -> Iterator[str]:
 
 
 def stress(context: CheckContext, method: ExchangeMethod, env: Mapping[str, str]) -> StressResult:
-    """Run one stress test in all ranks, and return the result of the first rank, or raise RankError."""
+    """Run one stress test, and return the first rank's result or raise RankError."""
     request = context.request
     is_on_gpu = request.device == "cuda"
     aborts = SMALL_ABORTS if request.is_small else ABORTS

@@ -58,7 +58,7 @@ class Machine:
 
 
 def detect_machine(device: str, timeout: float) -> Machine:
-    """Query the GPUs and run a kernel in a subprocess, or raise KitError if the checks cannot use ``device``."""
+    """Inspect the machine in a subprocess, or raise KitError if ``device`` is unusable."""
     try:
         result = subprocess.run(
             [*module_argv(__name__), device], capture_output=True, text=True, timeout=timeout, check=False
@@ -84,7 +84,6 @@ def host_memory_bytes() -> float:
 
 
 def nvml_handle(gpu: str) -> object:
-    """Initialize NVML, and return its handle for a GPU's index or UUID."""
     import pynvml
 
     pynvml.nvmlInit()
@@ -117,7 +116,7 @@ def query_gpus() -> Machine:
 
 
 def _inspect_machine(device: str) -> Machine:
-    """Import torch, run a kernel on the first GPU and describe the machine, or raise UsageError."""
+    """Describe the machine after checking that torch can use ``device``."""
     machine = query_gpus() if device == "cuda" else Machine(description="No GPU")
     try:
         import torch

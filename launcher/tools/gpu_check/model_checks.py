@@ -55,7 +55,6 @@ class Variant(NamedTuple):
 
     @property
     def needs_real_gpus(self) -> bool:
-        """Whether the variant only concerns real kernels or real NCCL, so that a small check omits it."""
         return bool(self.removed_variables) or self.is_shuffled or COMPILED in self.flags
 
     def __str__(self) -> str:
@@ -83,7 +82,7 @@ VARIANTS = (
 
 
 def check_gradients(context: CheckContext) -> Iterator[str]:
-    """Check for each variant whether a gradient is bitwise reproducible, within a process and between the groups."""
+    """Check whether gradients are bitwise reproducible with each variant."""
     ranks = context.machine.ranks if context.request.device == "cuda" else 2
     missing = missing_compile_dependencies()
     groups_match: dict[Variant, bool] = {}
@@ -117,7 +116,7 @@ def check_gradients(context: CheckContext) -> Iterator[str]:
 def _compute_gradients(
     context: CheckContext, variant: Variant, ranks: int
 ) -> tuple[list[GradientResult], list[GradientResult]]:
-    """Compute the same gradient in both groups with the flags and variables of ``variant``."""
+    """Compute the same gradient in both groups."""
     device = context.request.device
     env: dict[str, str | None] = {}
     if device == "cuda":
@@ -137,7 +136,7 @@ def _repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
 
 
 def ordered_sums_advice(matches_shuffled: bool | None, matches_with_ordered_sums: bool | None) -> str:
-    """State whether FSDP must add in rank order, from the results with shuffled GPUs. None means not tested."""
+    """State whether FSDP must add in rank order. None means not tested."""
     if matches_shuffled is None:
         return "not tested, which requires six GPUs"
     if matches_shuffled:
@@ -169,7 +168,7 @@ TOLERANCE = 0.01
 
 
 def check_parallel(context: CheckContext) -> Iterator[str]:
-    """Check that other kinds of parallelism produce the same losses as FSDP alone, with all GPUs in one group.
+    """Check that other kinds of parallelism give the same losses as FSDP alone.
 
     This is the only test of context parallelism with torch's own attention, which has no sharding rule on CPUs.
     """
@@ -208,7 +207,7 @@ def check_parallel(context: CheckContext) -> Iterator[str]:
 def _train_layout(
     context: CheckContext, ranks: int, initial_weights: Path, has_experts: bool, layout_flags: Sequence[str]
 ) -> list[StepResult]:
-    """Train a small model in one job with ``2 * ranks`` ranks, and return the results of its steps."""
+    """Train a small model in one job with ``2 * ranks`` ranks."""
     flags = context.trainer_flags(DEBUG_MODEL, ranks)
     if has_experts:  # Custom sizes apply only to llama3.
         flags = [*(flag for flag in flags if flag not in TINY.flags), *EXPERT_MODEL_FLAGS]
@@ -224,7 +223,6 @@ def _train_steps(flags: Sequence[str], initial_weights: Path) -> list[StepResult
 
 
 def steps_match(actual: Sequence[StepResult], expected: Sequence[StepResult]) -> bool:
-    """Return True if all losses and gradient norms are within `TOLERANCE` of the expected ones."""
     pairs = (pair for steps in zip(actual, expected, strict=True) for pair in zip(*steps, strict=True))
     return all(abs(value - reference) <= TOLERANCE * abs(reference) for value, reference in pairs)
 

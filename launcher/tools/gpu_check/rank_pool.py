@@ -54,7 +54,7 @@ def call_in_ranks(
     is_one_job: bool = False,
     is_shuffled: bool = False,
 ) -> tuple[list[Result], list[Result]]:
-    """Call ``function`` in new processes, and return the results of each group in rank order, or raise RankError.
+    """Call ``function`` in new ranks, and return each group's results in rank order.
 
     Args:
         function: A picklable function.
@@ -104,7 +104,7 @@ def call_in_ranks(
 
 
 def call_in_process(context: CheckContext, function: Callable[[], Result], seconds: float) -> Result:
-    """Call ``function`` on the first GPU in a new process, whose exit frees that GPU, or raise RankError."""
+    """Call ``function`` on the first GPU in a new process, whose exit frees that GPU."""
     timeout = seconds * context.request.patience
     use_rank_environment(context)
     with safe_multiprocessing():
@@ -122,7 +122,7 @@ def call_in_process(context: CheckContext, function: Callable[[], Result], secon
 
 
 def collect_results(pipes: Sequence[Connection], seconds: float) -> list[Result]:
-    """Return the result from each pipe, or raise RankError at the first failure, for which other ranks may wait."""
+    """Collect the results, but stop at the first failed rank, for which others may wait."""
     deadline = time.monotonic() + seconds
     results: dict[Connection, Result] = {}
     while pending := [pipe for pipe in pipes if pipe not in results]:
@@ -140,7 +140,7 @@ def collect_results(pipes: Sequence[Connection], seconds: float) -> list[Result]
 
 
 def _process_starter(seconds: float) -> ForkServerContext | SpawnContext:
-    """Return a context that forks ranks from a server with all imports, or spawns them if an import has used CUDA."""
+    """Prefer a fork server with all imports, unless an import has used CUDA."""
     multiprocessing.set_forkserver_preload([IMPORTS_MODULE])
     forkserver = multiprocessing.get_context("forkserver")
     receiver, sender = forkserver.Pipe(duplex=False)
@@ -167,7 +167,7 @@ def _exit_with_check() -> None:
 def _run_rank(
     sender: Connection, env: Mapping[str, str | None], function: Callable[[], object], timeout: float
 ) -> None:
-    """Apply ``env``, call ``function``, and send either its result or a traceback.
+    """Call ``function``, and send either its result or a traceback.
 
     A rank that is about to reach ``timeout`` prints its stacks, which show where it hangs.
     """

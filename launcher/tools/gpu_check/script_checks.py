@@ -42,7 +42,7 @@ SMALL_COMPARISON_SECONDS = 5.0
 
 
 def check_torchrun(context: CheckContext) -> Iterator[str]:
-    """Check that a script recovers from a stopped rank and a hang, and that the hooks do not retain its memory."""
+    """Check that a script recovers from failures, and can free its memory."""
     last_rank = _rank_count(context) - 1
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as name:
         folder = Path(name)
@@ -76,14 +76,14 @@ def check_torchrun(context: CheckContext) -> Iterator[str]:
 
 
 def _time_recovery(context: CheckContext, progress: ScriptProgress) -> float:
-    """Wait until the script passes its latest step, and return the seconds that this took."""
+    """Measure the seconds until the script passes its latest step."""
     start, latest = time.monotonic(), progress.latest_step
     context.wait_for(lambda: progress.latest_step > latest + 2, "a new step")  # Two steps may be in progress.
     return time.monotonic() - start
 
 
 def _judge_stacks(stacks: str, rank: int) -> str:
-    """Return a line for the report that states whether the output of `launcher stacks` locates the hung rank."""
+    """Report whether `launcher stacks` locates the hung rank."""
     source = (SCRIPTS_DIR / "plain_train.py").read_text().splitlines()
     line = next(number for number, text in enumerate(source, 1) if HANG_STATEMENT in text)
     summary = "; ".join(stacks.splitlines())
@@ -93,7 +93,7 @@ def _judge_stacks(stacks: str, rank: int) -> str:
 
 
 def check_hooks(context: CheckContext) -> Iterator[str]:
-    """Measure the step time and the GPU processes that the launcher adds, alternating with an unsupervised script."""
+    """Measure the step time and the GPU processes that the launcher adds."""
     gpus, is_small = context.machine.gpus, context.request.is_small
     if context.machine.is_exclusive:
         yield "- skipped: two scripts cannot share GPUs in exclusive mode"
@@ -159,13 +159,11 @@ def _torchrun(context: CheckContext, script: str, folder: Path, *torchrun_flags:
 
 
 def _supervised(context: CheckContext, command: Sequence[str], folder: Path) -> list[str]:
-    """Return the `launcher submit` command that runs ``command`` on this machine, with its outputs in ``folder``."""
     options = ["--cluster=local", f"--device={context.request.device}", f"--outputs={folder}"]
     return [*module_argv("launcher"), "submit", *options, f"--hang-after={HANG_AFTER_SECONDS}", "--", *command]
 
 
 def _query(context: CheckContext, folder: Path, *args: str) -> str:
-    """Run a launcher command on the run in ``folder``, and return its stdout."""
     argv = [*module_argv("launcher"), *args, f"--outputs={folder}"]
     timeout = QUERY_TIMEOUT_SECONDS * context.request.patience
     return subprocess.run(argv, stdout=subprocess.PIPE, text=True, timeout=timeout, check=False).stdout
@@ -173,7 +171,7 @@ def _query(context: CheckContext, folder: Path, *args: str) -> str:
 
 @contextlib.contextmanager
 def _running(command: Sequence[str], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command with its log in ``folder``, and stop it with Ctrl-C when the block exits."""
+    """Run a command, and stop it with Ctrl-C when the block exits."""
     log = folder / "run.log"
     with log.open("w") as output:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)

@@ -27,11 +27,9 @@ class ScriptProgress:
 
     @property
     def latest_step(self) -> int:
-        """The highest completed step."""
         return max((step for _, step in self.steps()), default=0)
 
     def signal(self, rank: int, number: signal.Signals) -> None:
-        """Send a signal to a rank of the current attempt."""
         os.kill(int((self.folder / f"{rank}.pid").read_text()), number)
 
     @property

@@ -34,7 +34,7 @@ RUN_VARIABLE_PREFIXES = ("TFT_", "TORCHFT_LIGHTHOUSE", "WANDB_")
 
 
 def run_suite(request: CheckRequest, echo: Echo) -> int:
-    """Run the checks within the request's time limit, print and store the report, and return the exit code.
+    """Run the checks, write the report, and return the exit code.
 
     This changes the environment and the resource limits of this process, which the checks inherit.
     """
@@ -61,7 +61,7 @@ def run_suite(request: CheckRequest, echo: Echo) -> int:
 
 
 def run_checks(context: CheckContext, deadline: float, publish: Echo) -> int:
-    """Run each check whose time limit ends before the monotonic ``deadline``, and return the exit code.
+    """Run the checks that fit before the monotonic ``deadline``, and return the exit code.
 
     A check never gets less than its time limit, because its timeout would then be mistaken for a hang.
     """
@@ -87,7 +87,7 @@ def run_checks(context: CheckContext, deadline: float, publish: Echo) -> int:
 
 
 def check_environment(env: Mapping[str, str]) -> dict[str, str]:
-    """Return ``env`` without the settings of the user's runs, and with NCCL's warnings enabled by default."""
+    """Return the environment for the checks, without the user's run settings."""
     kept = {name: value for name, value in env.items() if not name.startswith(RUN_VARIABLE_PREFIXES)}
     return {"NCCL_DEBUG": "WARN", **kept}
 
@@ -105,7 +105,7 @@ def _prepare(request: CheckRequest) -> CheckContext:
 
 
 def main(request_json: str) -> int:
-    """Run the checks inside the Slurm job, and print the exit code for the command that follows the job's output."""
+    """Run the checks in the Slurm job, and print the exit code for the submitter."""
     try:
         code = run_suite(TypeAdapter(CheckRequest).validate_json(request_json), lambda line: print(line, flush=True))
     except KitError as error:

@@ -26,7 +26,6 @@ class FallbackPolicy:
     """Counts one rank's transport failures, and merges its history of fallbacks with those of all other ranks."""
 
     def __init__(self, safest: Transport, settings: RankSettings, clock: Callable[[], float] = time.time) -> None:
-        """Note the active network ports, and read the history that the launcher passed in ``TFT_FALLBACKS``."""
         self._safest = safest
         self._clock = clock
         inherited = json.loads(settings.fallbacks)
@@ -45,7 +44,6 @@ class FallbackPolicy:
         self._has_failed_heal = False
 
     def choose(self, fastest: int) -> Transport:
-        """Return the transport that this rank's history allows now."""
         return self.history.choose(fastest, self._safest, self._clock())
 
     def encoded_history(self) -> list[int]:
@@ -53,7 +51,6 @@ class FallbackPolicy:
         return self.history.to_numbers(self._clock())
 
     def record_success(self) -> None:
-        """Reset the failure count after a completed exchange."""
         self._failures = 0
 
     def record_failure(self, transport: int) -> None:
@@ -83,7 +80,7 @@ class FallbackPolicy:
         member_index: int,
         global_max: Callable[..., list[int]],
     ) -> Transport:
-        """Merge the histories of all ranks in all groups in one collective, and return the transport that all now use.
+        """Merge the histories of all ranks collectively, and choose their transport.
 
         Args:
             fastest: The fastest transport that all ranks allow.
@@ -126,10 +123,10 @@ class FallbackPolicy:
 
 
 def _move_groups_with_lost_ports(affected: int, groups: int, lost_devices: set[str]) -> None:
-    """Raise `RankExit` on ranks with ``lost_devices`` and RuntimeError on all others, if the affected groups must move.
+    """Make the groups that lost a port exit, unless they are the majority.
 
-    They stay if they are the majority. The fault is then probably in a switch, and other nodes would not help. At least
-    half of the groups therefore always remain and keep the training state.
+    With a majority, the fault is probably in a switch, and other nodes would not help. At least half of the groups
+    therefore always remain and keep the training state.
     """
     if not 0 < affected <= groups // 2:
         return

@@ -31,18 +31,16 @@ MIN_BLOCK_MAGNITUDE = 2.0**-100
 
 
 def pack(sums: torch.Tensor) -> torch.Tensor:
-    """Round values to float8 and pack them into uint8 blocks, each holding 32 values followed by their scale.
+    """Pack values into uint8 blocks of 32 float8 values and their scale.
 
-    An incomplete last block is padded with zeros.
-
-    The last dimension is replaced by two: blocks, and the bytes of each block.
+    The last dimension is padded with zeros and replaced by two: blocks, and the bytes of each block.
     """
     values, scales = _quantize(sums)
     return torch.cat([values.view(torch.uint8), scales.to(SCALE_DTYPE).view(torch.uint8)], -1)
 
 
 def unpack(blocks: torch.Tensor) -> torch.Tensor:
-    """Convert the blocks from `pack` to bfloat16 values, including the zeros that pad an incomplete last block.
+    """Convert packed blocks to bfloat16 values, including the padding.
 
     One infinite value makes its block NaN.
     """
@@ -51,16 +49,13 @@ def unpack(blocks: torch.Tensor) -> torch.Tensor:
 
 
 def round_(sums: torch.Tensor) -> torch.Tensor:
-    """Round values in place to block-scaled float8 precision, keeping their dtype, and return the same tensor.
-
-    The result is the same as packing and unpacking them.
-    """
+    """Round values in place, exactly as packing and unpacking them would."""
     values, scales = _quantize(sums)
     return sums.copy_((values.float() * scales).flatten(-2)[..., : sums.shape[-1]])
 
 
 def _quantize(sums: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Split the last dimension into zero-padded blocks, and return clamped float8 values and power-of-two scales."""
+    """Return the float8 values and the power-of-two scale of each block."""
     blocks = pad(sums.float(), (0, -sums.shape[-1] % BLOCK_SIZE)).unflatten(-1, (-1, BLOCK_SIZE))
     largest = blocks.abs().amax(-1, keepdim=True)
     powers = (largest.view(torch.int32) & EXPONENT_MASK).view(torch.float32)

@@ -52,7 +52,6 @@ class NcclConnection:
 
     @property
     def backend(self) -> ProcessGroup:
-        """torch's group. This raises RuntimeError if there is none."""
         backend = self._backend
         if backend is None:
             raise RuntimeError(ABORTED if self.is_aborted else "the NCCL group has not joined a quorum yet")
@@ -60,7 +59,7 @@ class NcclConnection:
 
     @contextlib.contextmanager
     def guard_launch(self, timeout: timedelta) -> Iterator[None]:
-        """Guard the launch of an operation against a concurrent abort, and abort the connection if it hangs."""
+        """Guard a launch against a concurrent abort, and abort it if it hangs."""
         if not self._launch_lock.acquire(timeout=timeout.total_seconds()):
             raise TimeoutError("timed out waiting for NCCL to abort its connections")
         try:
@@ -70,7 +69,7 @@ class NcclConnection:
             self._launch_lock.release()
 
     def abort(self) -> None:
-        """Abort the connection once a launch in progress finishes, or as soon as that launch counts as hung."""
+        """Abort the connection once a launch in progress finishes or hangs."""
         acquired = self._launch_lock.acquire(timeout=self._connect_seconds + LAUNCH_TIMEOUT_SECONDS)
         try:
             with self._abort_lock:
@@ -90,7 +89,7 @@ def open_connection(
     timeout: timedelta,
     has_lost_member: Callable[[], bool],
 ) -> NcclConnection:
-    """Create a communicator and open all of its channels in a new thread, or raise as soon as a member is lost.
+    """Create a communicator, and open all of its channels in a new thread.
 
     NCCL connects lazily: in the first send, and in the first use of each all-reduce algorithm, which it selects by the
     tensor's size. During a step, one group may get there long before another, and the GPU may be out of memory. This
@@ -130,7 +129,7 @@ def open_connection(
 def launch_first_operations(
     backend: ProcessGroup, device: torch.device, allreduce_probes: Sequence[torch.Tensor], timeout: timedelta
 ) -> Iterator[Work]:
-    """Launch an all-to-all and then each all-reduce, without the timers that would abort them from another thread."""
+    """Launch the probes without timers, which would abort them from another thread."""
     sizes = [1] * backend.size()
     sent = torch.zeros(len(sizes), device=device)
     received = torch.empty_like(sent)
@@ -145,7 +144,7 @@ def launch_first_operations(
 
 
 def shut_down_new_sockets(earlier_sockets: Container[str], until: threading.Event) -> None:
-    """Make the waits of a failed connection raise, so that its thread aborts the communicator before training resumes.
+    """Unblock a failed connection's thread, so that it aborts before training resumes.
 
     Works around: the thread of NCCL's bootstrap root waits forever for a lost member, even after an abort. The other
     sockets that a rank opens meanwhile, such as those to the lighthouse, reconnect after an error.

@@ -22,7 +22,7 @@ from launcher.train.exchange import float8_blocks
 
 
 def num_merges(number: int, *, is_last: bool) -> int:
-    """Return how many earlier partial sums must be added to the gradient of micro-batch ``number`` of a subtree.
+    """Return how many pending sums to add to micro-batch ``number`` of a subtree.
 
     There is one pending sum for each set bit of ``number``. At index 6, for example, sums of 4 and 2 micro-batches are
     pending. If ``is_last`` is True, the part ends here and all pending sums are merged, even in a partial subtree.
@@ -39,7 +39,7 @@ MergePlan = tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]
 
 @cache
 def merge_plan(layout: StepLayout) -> MergePlan:
-    """Return the additions, level by level, that combine the subtree sums of all groups into the step's total.
+    """Plan the additions that combine the subtree sums of all groups.
 
     The plan refers to those sums as rows, numbered in the order of the groups. That differs from micro-batch order if
     the shares are rotated. The total ends up in the destination row of the last level.
@@ -72,11 +72,9 @@ def merge_plan(layout: StepLayout) -> MergePlan:
 
 
 def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor:
-    """Return the sum of ``rows``, added in the order that ``levels`` specifies. This may overwrite the rows.
+    """Sum ``rows`` in the order of ``levels``. This may overwrite the rows.
 
-    The rows are the parts of all groups, and ``levels`` comes from `merge_plan`. Plain rows are added in place. Packed
-    rows (`launcher.train.exchange.float8_blocks`) are left unchanged, each addition is rounded, and the result is also
-    packed.
+    With packed float8 rows, each addition is rounded, and the result is also packed.
     """
     sums = list(rows)
     for lefts, rights in levels:

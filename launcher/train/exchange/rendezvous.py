@@ -45,7 +45,7 @@ class AbandonableCall(Generic[T]):
         self._errors: list[Exception] = []
 
     def run(self, work: Callable[[], T], deadline: float, has_lost_member: Callable[[], bool] = lambda: False) -> T:
-        """Return the result of ``work`` or raise its error. After a loss or the monotonic ``deadline``, abandon it."""
+        """Run ``work``, but abandon it after a loss or the monotonic ``deadline``."""
         threading.Thread(target=self._run_in_thread, args=[work], name="rendezvous", daemon=True).start()
         while not self.finished.wait(POLL_INTERVAL_SECONDS):
             if has_lost_member() or time.monotonic() > deadline:
@@ -81,7 +81,7 @@ class AbandonableCall(Generic[T]):
 
 
 def connect_store(store_addr: str, timeout: timedelta) -> Store:
-    """Connect like torchft's ``create_store_client``, but make requests fail if the store's node is lost."""
+    """Connect to a store so that requests fail if its node is lost."""
     earlier = open_sockets()
     store = create_store_client(store_addr, timeout)
     _, port = split_store_address(store_addr)
@@ -110,7 +110,7 @@ def split_store_address(store_addr: str) -> tuple[str, int]:
 
 
 def inet_sockets(excluded: Container[str] = ()) -> Iterator[socket.socket]:
-    """Yield a temporary duplicate of each IP socket of this process whose kernel name is not ``excluded``."""
+    """Yield a temporary duplicate of each IP socket of this process."""
     for name, fd in open_sockets().items():
         copy = None if name in excluded else dup_inet_socket(fd)
         if copy is not None:
@@ -119,7 +119,7 @@ def inet_sockets(excluded: Container[str] = ()) -> Iterator[socket.socket]:
 
 
 def open_sockets() -> dict[str, int]:
-    """Return this process's socket descriptors, keyed by their kernel names (``socket:[inode]``)."""
+    """Map kernel names (``socket:[inode]``) to this process's socket descriptors."""
     by_name = {}
     for fd in os.listdir("/proc/self/fd"):
         with ignore_errors(OSError):  # closed in the meantime

@@ -18,7 +18,6 @@ GLOO_SEGMENT_BYTES = 1 << 20
 
 
 def split_into_buckets(tensors: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield consecutive tensors that have one dtype and fit into a bucket, skipping empty tensors."""
     bucket: list[torch.Tensor] = []
     size = 0
     for tensor in filter(torch.numel, tensors):

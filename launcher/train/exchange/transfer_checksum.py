@@ -20,7 +20,7 @@ WORD_BYTES = 8
 
 
 def word_sum(tensor: torch.Tensor) -> torch.Tensor:
-    """Sum the raw bytes of ``tensor`` as 64-bit words, with a zero-padded last word and wraparound on overflow.
+    """Sum the raw bytes of ``tensor`` as 64-bit words, wrapping on overflow.
 
     Trailing zeros and word order do not affect the result.
     """
@@ -40,14 +40,11 @@ class TransferChecksum:
         """The word sums by their multiplier. Multiplying each one separately would cost a kernel launch."""
 
     def add(self, tensor: torch.Tensor, times: int = 1) -> None:
-        """Add the `word_sum` of ``tensor``, multiplied by ``times``, to the checksum.
-
-        Call this in the stream that uses the tensor.
-        """
+        """Add ``tensor`` to the checksum. Call this in the stream that uses the tensor."""
         self._sums[times].append(word_sum(tensor))
 
     def total(self, device: torch.device) -> torch.Tensor:
-        """Return this rank's contribution to the sum over all groups, without waiting for the device.
+        """Return this rank's checksum without waiting for the device.
 
         The current stream must already wait for every stream in which `add` was called.
         """

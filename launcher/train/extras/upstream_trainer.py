@@ -24,7 +24,6 @@ class UpstreamTrainer(train.Trainer):
     """torchtitan's trainer without data loading, checkpoints and fault tolerance, which the launcher provides."""
 
     def __init__(self, config: JobConfig) -> None:
-        """Connect the ranks and build the model, with checkpoints, validation, torchft and metrics off."""
         disabled: dict[str, Any] = {
             "checkpoint": config.checkpoint,
             "validation": config.validation,
@@ -49,10 +48,6 @@ class UpstreamTrainer(train.Trainer):
 
     @train_spec.setter
     def train_spec(self, spec: Any) -> None:
-        """Store a copy of ``spec`` with the size overrides and weight tying, but no tokenizer or data loader.
-
-        The copy also applies ``[model.sizes]`` to llama3, and keeps tied embeddings tied when the model is sharded.
-        """
         model = self.job_config.model
         sizes = spec.model_args[model.flavor]
         if model.name == "llama3":
@@ -69,14 +64,10 @@ class UpstreamTrainer(train.Trainer):
         )
 
     def init_distributed(self) -> Any:
-        """Initialize the process group and return its parallelism layout. All ranks of the group must call this.
-
-        It exits if the group has several ranks but the layout does not use FSDP.
-        """
+        """Initialize the process group. All ranks of the group must call this."""
         return device_mesh.init_parallel_dims(self.job_config)
 
     def forward_backward_step(self, **micro_batch: Any) -> torch.Tensor:
-        """Compute a micro-batch, and store and return its loss."""
         loss = super().forward_backward_step(**micro_batch)
         self.losses.append(loss.detach())
         return loss
@@ -89,7 +80,7 @@ def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *args: Any) 
     original_to_empty = model.to_empty
 
     def to_empty(**options: Any) -> None:
-        """Allocate the weights and tie them again, because ``to_empty`` gives each module separate storage."""
+        """Tie the weights again, because ``to_empty`` gives each module separate storage."""
         original_to_empty(**options)
         model_extensions.tie_embeddings(model)
 
@@ -101,7 +92,6 @@ class UpstreamModel(TitanModel):
     """One rank's model shard and optimizer, which torchtitan's own trainer builds and steps."""
 
     def __init__(self, config: JobConfig, local_rank: int, settings: RankSettings) -> None:
-        """Connect the ranks and build the model and optimizer through `UpstreamTrainer`, using only ``config``."""
         ReplicaModel.__init__(self)
         self.config = config
         if device_type == "cpu":
@@ -131,10 +121,10 @@ class UpstreamModel(TitanModel):
     def train_step(
         self, step: int, samples: Iterable[torch.Tensor], count: int, commit: Callable[[torch.Tensor], None]
     ) -> None:
-        """Compute ``count`` micro-batches collectively, call ``commit``, and step the optimizer if that call succeeds.
+        """Run torchtitan's step collectively on ``count`` micro-batches.
 
-        ``commit`` is called with this rank's share of the mean loss once this group has computed all its gradients.
-        Before the step, the expert token counts are reset and garbage is collected if that is due.
+        ``commit`` receives this rank's share of the mean loss after the last backward pass, and may raise to prevent
+        the optimizer step.
         """
         for tokens in self.expert_token_counts():  # count only this step's tokens
             tokens.zero_()

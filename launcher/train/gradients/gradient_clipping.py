@@ -24,13 +24,9 @@ EPSILON = 1e-6
 
 @torch.no_grad()
 def local_squared_norm(parameters: Iterable[nn.Parameter], stages: int = 1) -> torch.Tensor:
-    """Return this rank's share of the squared gradient norm, dividing replicated shards by their number of copies.
+    """Return this rank's share of the squared gradient norm.
 
-    Parameters without a gradient are skipped, but at least one must have a gradient.
-
-    Args:
-        parameters: This rank's parameters.
-        stages: The pipeline parallel degree.
+    At least one parameter must have a gradient. ``stages`` is the pipeline parallel degree.
     """
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     norms = torch.stack(torch._foreach_norm(list(map(local_shard, gradients)), dtype=torch.float32)).double()
@@ -42,18 +38,15 @@ def local_squared_norm(parameters: Iterable[nn.Parameter], stages: int = 1) -> t
 
 @functools.lru_cache(maxsize=1)
 def _cached_tensor(device: torch.device, *numbers: int) -> torch.Tensor:
-    """Return ``numbers`` as a float64 tensor on ``device``, reusing the previous result for the same arguments.
-
-    The cache avoids a copy in every step, which would block the process.
-    """
+    """Cache the tensor, because a copy in every step would block the process."""
     return torch.tensor(numbers, dtype=torch.float64, device=device)
 
 
 @torch.no_grad()
 def clip_gradients(parameters: Iterable[nn.Parameter], max_norm: float, parts: Iterable[float]) -> float:
-    """Clip the gradients in place to a total norm of ``max_norm``, and return the norm before clipping.
+    """Clip the gradients in place, and return the norm before clipping.
 
-    The norm is computed from ``parts``, which must contain the `local_squared_norm` of every rank.
+    ``parts`` must contain the `local_squared_norm` of every rank.
     """
     shards = [local_shard(parameter.grad) for parameter in parameters if parameter.grad is not None]
     return clip_buffers(shards, max_norm, parts)
@@ -61,7 +54,7 @@ def clip_gradients(parameters: Iterable[nn.Parameter], max_norm: float, parts: I
 
 @torch.no_grad()
 def clip_buffers(buffers: Sequence[torch.Tensor], max_norm: float, parts: Iterable[float]) -> float:
-    """Clip the plain tensors that hold this rank's gradients in place, and return the norm. See `clip_gradients`."""
+    """Clip plain gradient tensors as `clip_gradients` does."""
     norm = math.sqrt(math.fsum(parts))
     factor = max_norm / (norm + EPSILON)
     if factor < 1:
@@ -70,10 +63,7 @@ def clip_buffers(buffers: Sequence[torch.Tensor], max_norm: float, parts: Iterab
 
 
 def _replication_factor(gradient: torch.Tensor) -> int:
-    """Return the world size divided by the gradient's number of shards. A plain tensor counts as one shard.
-
-    Without a pipeline, this is the number of copies of each shard.
-    """
+    """Return the number of copies of each shard, assuming no pipeline."""
     shards = 1
     if isinstance(gradient, DTensor):
         for size, placement in zip(gradient.device_mesh.shape, gradient.placements, strict=True):

@@ -17,7 +17,6 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
 
 def use_ordered_reduce_scatter(module: nn.Module) -> None:
-    """Make every FSDP unit of ``module`` reduce gradients with a plain sum in rank order, for reproducibility."""
     for part in module.modules():
         if isinstance(part, FSDPModule):
             part.set_force_sum_reduction_for_comms(True)
@@ -38,10 +37,9 @@ class OrderedReduceScatter(ReduceScatter):
         op: dist.ReduceOp,
         async_op: bool = False,
     ) -> None:
-        """Reduce-scatter by adding in rank order, accepting only a synchronous SUM over at least two ranks.
+        """Sum each shard in rank order, which requires at least two ranks.
 
-        The ranks of ``group`` exchange shards, and each sums its shard into ``output_tensor``. FSDP calls this on a
-        separate stream and waits for it.
+        FSDP calls this on a separate stream and waits for it.
         """
         assert op == dist.ReduceOp.SUM
         assert not async_op

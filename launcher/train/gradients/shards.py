@@ -27,18 +27,17 @@ def unwrap_float8(weight: torch.Tensor) -> torch.Tensor:
 
 
 def with_local_shard(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
-    """Wrap ``shard`` as a DTensor that is sharded like ``tensor``, or return it as is for a plain ``tensor``."""
+    """Wrap ``shard`` so that it is sharded like ``tensor``."""
     if not isinstance(tensor, DTensor):
         return shard
     return DTensor.from_local(shard, tensor.device_mesh, tensor.placements, shape=tensor.shape, stride=tensor.stride())
 
 
 def allocate_host_buffers(like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Allocate zeroed host buffers, pinned for GPU tensors, for tensors that differ only in their first dimension.
+    """Allocate a zeroed host buffer for each tensor in ``like``.
 
-    There is one buffer for each tensor in ``like``. The tensors must have the same dtype.
-
-    The buffers share one allocation, because torch rounds each pinned allocation up to a power of two.
+    The tensors must have the same dtype, and may differ only in their first dimension. The buffers share one
+    allocation, because torch rounds each pinned allocation up to a power of two.
     """
     sizes = [len(tensor) for tensor in like]
     pinned = any(tensor.device.type != "cpu" for tensor in like)

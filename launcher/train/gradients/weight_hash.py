@@ -11,18 +11,16 @@ from torch.distributed.tensor import DTensor
 
 
 def weight_hash(weights: Iterable[torch.Tensor]) -> str:
-    """Return a hash of this rank's shards of ``weights`` as 16 hex digits, waiting for the device.
+    """Return a hash of this rank's shards as 16 hex digits, waiting for the device.
 
-    The hash ignores the order of the elements within a shard.
-
-    Each shard is reduced to the XOR of its elements' bits (``torch.hash_tensor``), so changing any single weight
-    changes the hash. The reduction runs on the device and needs only one small copy to the host.
+    Each shard is reduced to the XOR of its elements' bits (``torch.hash_tensor``), so the hash detects a change to any
+    single weight, but ignores the order within a shard.
     """
     return str(AsyncWeightHash(weights))
 
 
 def group_digest(state: Sequence[torch.Tensor]) -> int:
-    """Return one hash of the shards of ``state`` on all ranks of this replica group, which must all call this."""
+    """Hash ``state`` over all ranks of this replica group, which must all call this."""
     devices = {tensor.device for tensor in state}
     hashes = [weight_hash(tensor for tensor in state if tensor.device == device) for device in devices]
     total = torch.tensor(sum(int(each[:11], 16) for each in hashes))  # With 44 bits each, the sum cannot overflow.
@@ -35,7 +33,6 @@ class AsyncWeightHash:
 
     @torch.no_grad()
     def __init__(self, weights: Iterable[torch.Tensor]) -> None:
-        """Start hashing this rank's shards of ``weights`` without waiting for the device."""
         shards = (weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights)
         hashes = [torch.hash_tensor(shard.detach()).view(torch.int64) for shard in shards if shard.numel()]
         self._shard_hashes = (

@@ -32,15 +32,13 @@ class HealStreak:
     """Unix time from which the stalls amount to at most `MAX_STALL_FRACTION` of the elapsed time."""
 
     def after_start(self, now: float) -> HealStreak:
-        """Return the streak that includes a heal that starts at ``now``."""
         return replace(self, tries=self.tries + 1, retry_at=now + self._remaining_seconds(now))
 
     def after_stall(self, seconds: float) -> HealStreak:
-        """Return the streak in which the latest heal has lasted ``seconds`` longer."""
         return replace(self, stalled=self.stalled + seconds, retry_at=self.retry_at + seconds / MAX_STALL_FRACTION)
 
     def backoff_seconds(self, now: float) -> float:
-        """Return how long the group must wait before its next heal, given that all heals of the streak failed."""
+        """Return the wait before the next heal, assuming that all heals so far failed."""
         return self._remaining_seconds(now) if self.tries > 1 and self.stalled > FREE_STALL_SECONDS else 0.0
 
     def _remaining_seconds(self, now: float) -> float:
@@ -49,7 +47,7 @@ class HealStreak:
 
 
 def streak_from_events(events: Iterable[Event]) -> HealStreak:
-    """Return the streak of a group's latest ``healing`` event. An unfinished heal lasts until its attempt exits."""
+    """Restore a group's streak. An unfinished heal lasts until its attempt exits."""
     streak = HealStreak()
     unfinished: Event | None = None
     for event in events:

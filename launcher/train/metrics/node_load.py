@@ -46,17 +46,11 @@ class NodeLoad:
     """Reports CPU wait time and network throughput since the previous report."""
 
     def __init__(self) -> None:
-        """Read the current CPU wait time as the baseline for the first report."""
         self._cpu_wait = cpu_wait_seconds()
         self._send_stats: dict[tuple[Any, Any], TcpSendStats] = {}
 
     def take_report(self, steps: int) -> LoadReport:
-        """Return the CPU wait per step and, given enough traffic, the best TCP send rate since the previous call.
-
-        Each call starts a new measurement interval.
-
-        Args:
-            steps: Number of steps since the previous report.
+        """Return the load during the ``steps`` steps since the previous call.
 
         Returns:
             ``delayed``, the seconds per step spent waiting for a CPU, and ``sends``, the bytes per second of the
@@ -79,14 +73,14 @@ class NodeLoad:
 
 
 def cpu_wait_seconds() -> float:
-    """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unavailable."""
+    """Return the main thread's total wait for a CPU, or 0 if that is unavailable."""
     with ignore_errors(OSError, IndexError, ValueError):  # The kernel does not track it.
         return int(SCHEDSTAT_PATH.read_text().split()[1]) / 1e9
     return 0.0
 
 
 def tcp_send_stats() -> Iterator[tuple[tuple[Any, Any], TcpSendStats]]:
-    """Yield the address pair and send statistics of each TCP connection from this process to another node."""
+    """Yield the addresses and statistics of this process's connections to other nodes."""
     for copy in filter(None, map(dup_inet_socket, open_sockets().values())):
         with copy, ignore_errors(OSError, struct.error):  # Not a connected TCP socket.
             info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)

@@ -39,7 +39,6 @@ class StepTiming(NamedTuple):
 
     @property
     def seconds_per_micro_batch(self) -> float:
-        """Mean compute time per micro-batch, or 0 if this rank computed none."""
         return self.seconds["compute"] / self.micro_batches if self.micro_batches else 0.0
 
 
@@ -83,7 +82,6 @@ class StepTimer:
         self._phase_seconds[phase] += time.perf_counter() - started
 
     def start_compute(self) -> None:
-        """Mark the start of this rank's computation, and discard the read times measured so far."""
         self._compute_start = device_timestamp()
         self._read_intervals.clear()
 
@@ -100,7 +98,6 @@ class StepTimer:
             yield samples
 
     def end_compute(self, micro_batches: int) -> None:
-        """Mark the end of this rank's computation of ``micro_batches`` micro-batches."""
         self._compute_end = device_timestamp()
         self._micro_batches = micro_batches
 
@@ -119,7 +116,7 @@ class StepTimer:
         return round(1e6 * self._ready_seconds)
 
     def end_step(self, ready_after: Sequence[int]) -> None:
-        """Store the finished step's phase durations in `latest`, add them to the next report, and restart the timer.
+        """Store the step's phase durations, and restart the timer.
 
         ``ready_after`` contains every group's result of `measure_ready_us`.
         """
@@ -140,11 +137,7 @@ class StepTimer:
     # -- Reports for the monitor -----------------------------------------------------------------
 
     def take_report(self) -> StepReport:
-        """Return and reset the mean phase durations and node load, or return {} if a report is not due yet.
-
-        A report is due if there are new steps and `REPORT_INTERVAL_SECONDS` have passed since the previous one. The
-        result is a set of event fields.
-        """
+        """Return and reset the mean timings, or return {} if no report is due."""
         now = time.monotonic()
         if not self._unreported_steps or now - self._reported_at < REPORT_INTERVAL_SECONDS:
             return {}
@@ -166,7 +159,7 @@ class StepThrottle:
     """
 
     def __init__(self, share: float, settings: RankSettings) -> None:
-        """Read TFT_MIN_STEP_SECONDS. ``share`` is a group's number of micro-batches per step when no group is lost."""
+        """``share`` is a group's number of micro-batches per step when no group is lost."""
         self._seconds_per_micro_batch = settings.min_step_seconds / share
         self._previous_end = -math.inf
 
@@ -175,10 +168,7 @@ class StepThrottle:
         self._previous_end = time.monotonic()
 
     def sleep(self, computed: int) -> None:
-        """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call returned.
-
-        The first call does not sleep.
-        """
+        """Sleep for the rest of the minimum time of ``computed`` micro-batches."""
         time.sleep(max(0.0, self._previous_end + self._seconds_per_micro_batch * computed - time.monotonic()))
         self._previous_end = time.monotonic()
 

@@ -41,10 +41,7 @@ TORCHTITAN_SIZE_NAMES = {
 
 
 def with_sizes(arguments: Any, sizes: Any) -> Any:
-    """Return a copy of ``arguments`` with the sizes that are set in ``[model.sizes]``, or raise ValueError if invalid.
-
-    ``tied_embeddings`` is always applied. ``hidden_dim`` is applied through ``multiple_of`` and ``ffn_dim_multiplier``.
-    """
+    """Return a copy of ``arguments`` with ``[model.sizes]`` applied."""
     resized = copy.deepcopy(arguments)
     for name, titan_name in TORCHTITAN_SIZE_NAMES.items():
         value = getattr(sizes, name)
@@ -62,10 +59,7 @@ def with_sizes(arguments: Any, sizes: Any) -> Any:
 
 
 def _check_sizes(arguments: Any) -> None:
-    """Raise ValueError if a Llama's width, layer count or head counts are not positive or do not divide evenly.
-
-    torchtitan would either build the model anyway or fail with an unclear error.
-    """
+    """Reject invalid sizes, which torchtitan would accept or report unclearly."""
     heads = arguments.n_heads
     kv_heads = arguments.n_kv_heads or heads
     sizes = {"dim": arguments.dim, "n_layers": arguments.n_layers, "n_heads": heads, "n_kv_heads": kv_heads}
@@ -78,10 +72,7 @@ def _check_sizes(arguments: Any) -> None:
 
 
 def model_sizes(arguments: Any, module: Any) -> Sizes:
-    """Return a model's sizes under the keys of ``[model.sizes]``.
-
-    ``hidden_dim`` is read from layer 0, which ``module`` must contain. ``n_kv_heads`` defaults to ``n_heads``.
-    """
+    """Return the ``[model.sizes]`` of ``module``, which must contain layer 0."""
     scaling = arguments.rope_scaling_args
     sizes = {
         name: getattr(scaling if hasattr(scaling, titan_name) else arguments, titan_name)
@@ -96,13 +87,12 @@ def model_sizes(arguments: Any, module: Any) -> Sizes:
 
 
 def tie_embeddings(module: Any) -> None:
-    """Make the output layer share the embedding weights."""
     module.output.weight = module.tok_embeddings.weight
 
 
 @contextlib.contextmanager
 def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
-    """Temporarily patch ``fully_shard`` in ``parallelize`` to put the embeddings and output layer in one FSDP unit.
+    """Make ``parallelize`` put the embeddings and the output layer in one FSDP unit.
 
     Works around: torchtitan 0.2.2 puts them in separate FSDP units, which unties their weights.
     """
@@ -112,7 +102,6 @@ def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterat
     fully_shard = names["fully_shard"]
 
     def shard(part: Any, **options: Any) -> Any:
-        """Shard ``part``, but defer the embeddings until they can be tied and sharded with the output layer."""
         if part is module.tok_embeddings:
             return part  # Sharded together with the output layer, below.
         if isinstance(part, list) and module.output in part:
@@ -131,7 +120,7 @@ def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterat
 def load_hf_weights(
     parameters: Mapping[str, torch.Tensor], adapter: Any, folder: Path, *, is_tied: bool = False
 ) -> None:
-    """Load this rank's shards from safetensors files, ignoring extra weights but raising ValueError for missing ones.
+    """Load this rank's shards from safetensors files, ignoring extra weights.
 
     Args:
         parameters: This rank's parameters, by name.
@@ -161,7 +150,6 @@ def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, Ten
     """
 
     def layer(name: str) -> str:
-        """Return the prefix of ``name`` up to its layer number, or the full name if it belongs to no layer."""
         return re.sub(r"(layers\.\d+\.).*", r"\1", name)
 
     for _, names in groupby(sorted(by_name, key=layer), layer):
@@ -182,7 +170,7 @@ def read_weight(weight: TensorEntry) -> torch.Tensor:
 
 @torch.no_grad()
 def copy_local_shard(parameter: torch.Tensor, value: torch.Tensor) -> None:
-    """Copy this rank's shard of the full tensor ``value`` into ``parameter``, or all of it for a plain tensor."""
+    """Copy this rank's shard of the full tensor ``value`` into ``parameter``."""
     if not isinstance(parameter, DTensor):
         parameter.copy_(value)
         return

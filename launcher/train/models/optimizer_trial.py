@@ -18,7 +18,7 @@ TRIAL_STEPS = 2
 
 
 def take_trial_steps(weights: Sequence[torch.Tensor], step: Callable[[], object]) -> str:
-    """Call ``step`` with synthetic gradients, and return the weights' hash after that. All ranks must call this.
+    """Return the weights' hash after steps with synthetic gradients. All ranks must call this.
 
     ``weights`` and the random number generators are restored afterwards, but the optimizer's state is not.
     """

@@ -43,23 +43,22 @@ class Pipeline:
         """Forward-only schedules, keyed by the number of slices per micro-batch."""
 
     def _scaled_loss(self, predicted: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """Return the summed loss divided by the step's tokens in training, or undivided in evaluation."""
         return self._loss(predicted, labels) / self._loss_divisor
 
     def forward_backward(
         self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any], tokens: int
     ) -> torch.Tensor:
-        """Run a forward and backward pass with the other stages and return the loss, or 0 without the last stage.
+        """Train with the other stages, and return the summed loss divided by ``tokens``.
 
-        The loss is summed over the micro-batch and divided by ``tokens``.
+        Ranks without the last stage return 0.
         """
         self._loss_divisor = tokens
         return self._run(self._schedule.step, inputs, labels, extra)
 
     def evaluate(self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]) -> torch.Tensor:
-        """Run a forward pass with the other stages and return the summed loss, or 0 on ranks without the last stage.
+        """Evaluate with the other stages, and return the summed loss.
 
-        The forward-only schedule for each batch size is built on first use.
+        Ranks without the last stage return 0.
         """
         self._loss_divisor = 1
         count = len(inputs) // math.gcd(len(inputs), self._micro_batch_size)
@@ -70,7 +69,6 @@ class Pipeline:
     def _run(
         self, run_schedule: Callable[..., object], inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]
     ) -> torch.Tensor:
-        """Run a schedule on a micro-batch and return the sum of its losses, or 0 on ranks without the last stage."""
         losses: list[torch.Tensor] = []
         args = [inputs] if self._is_first else []
         target = labels if self._is_last else None
@@ -80,10 +78,7 @@ class Pipeline:
         return torch.stack([loss.detach() for loss in losses]).sum()
 
     def _build_eval_schedule(self, count: int) -> Any:
-        """Build a forward-only schedule that passes a micro-batch through the stages in ``count`` slices.
-
-        The schedule uses new stage objects that share the training stages' modules. It is GPipe for one stage per rank,
-        ZBV for a V-shaped layout, and looped BFS otherwise.
+        """Build a forward-only schedule with ``count`` slices per micro-batch.
 
         Works around: torch 2.13 can evaluate with the training schedule, but it then reinitializes all stages on every
         switch between training and evaluation, and it fails if one rank has both the first and the last stage.

@@ -26,12 +26,9 @@ class StepFailedError(Exception):
 
 
 def run_or_fail_step(manager: StepManager, work: Callable[[], T]) -> T:
-    """Run ``work`` and return its result, or raise `StepFailedError` on every rank if any rank has an error.
+    """Run ``work``, and raise `StepFailedError` on every rank if any rank fails.
 
-    All ranks of the group must call this.
-
-    ``work`` communicates with other groups, and its exceptions are reported to the manager. An error that the manager
-    already has also counts as a failure.
+    All ranks of the group must call this. An error that the manager already has also counts as a failure.
     """
     result: Any = None
     try:
@@ -56,7 +53,7 @@ def raise_if_any_rank_failed(manager: StepManager) -> None:
 
 
 def sum_over_groups(manager: StepManager, values: torch.Tensor) -> None:
-    """Sum ``values`` in place across replica groups, raising `StepFailedError` on all ranks if any rank fails."""
+    """Sum ``values`` in place across replica groups."""
     run_or_fail_step(manager, lambda: manager.allreduce(values, reduce_op=ReduceOp.SUM).wait())
 
 
@@ -65,7 +62,7 @@ def max_over_groups(manager: StepManager, value: int) -> int:
 
 
 def gather_over_groups(manager: StepManager, *values: int) -> list[list[int]]:
-    """Exchange ``values`` with all replica groups and return them in participant order. See `sum_over_groups`."""
+    """Gather the ``values`` of all replica groups in participant order."""
     gathered = torch.zeros(manager.num_participants(), len(values), dtype=torch.int64)
     gathered[manager.participating_rank()] = torch.tensor(values)
     sum_over_groups(manager, gathered)
@@ -74,7 +71,7 @@ def gather_over_groups(manager: StepManager, *values: int) -> list[list[int]]:
 
 
 def max_over_ranks(*values: int, group: Any = None) -> list[int]:
-    """All-reduce the values over ``group`` (default: this replica group's ranks), and return the maximum of each."""
+    """All-reduce each value's maximum, by default over this replica group's ranks."""
     payload = torch.tensor([int(value) for value in values])
     dist.all_reduce(payload, dist.ReduceOp.MAX, group=group)
     largest: list[int] = payload.tolist()
@@ -82,17 +79,16 @@ def max_over_ranks(*values: int, group: Any = None) -> list[int]:
 
 
 def sum_over_ranks(words: torch.Tensor) -> None:
-    """Sum integers in host memory in place over this replica group's ranks, in a logarithmic number of rounds."""
+    """Sum integers in host memory in place over this replica group's ranks."""
     group = dist.group.WORLD
     gloo = group._get_backend(torch.device("cpu"))  # The group's own barrier would use NCCL on GPUs.
     words.copy_(sum_words(words, group, lambda: gloo.barrier().wait()))
 
 
 def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:
-    """Call ``find`` only on rank 0 of this replica group, and return its result on every rank of ``group``.
+    """Call ``find`` on rank 0, and return its result on every rank.
 
-    ``group`` defaults to the default process group. All of its ranks must call this. If ``find`` raises, the other
-    ranks keep waiting.
+    All ranks of ``group`` must call this. If ``find`` raises, the other ranks keep waiting.
 
     This gives the ranks a consistent view of the shared file system, where other nodes can see a change with a delay.
     """
@@ -103,17 +99,16 @@ def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:
 
 
 def commit(manager: StepManager, message: IntraGroupMessage) -> tuple[bool, IntraGroupMessage]:
-    """Vote with all ranks on whether to commit the step, and return the result and ``message`` summed over the ranks.
+    """Vote with all ranks on the commit, and sum ``message`` whatever the outcome.
 
-    A commit requires success on every rank, and advances the manager's step. ``message`` is summed in the same
-    collective, whatever the outcome.
+    A commit requires success on every rank, and advances the manager's step.
     """
     is_committed, total = manager.commit_and_sum(message.to_words())
     return is_committed, IntraGroupMessage.from_words(total)
 
 
 def abort_step(manager: StepManager) -> None:
-    """Hold the commit vote with all ranks to end a failed step. ``manager`` must already have an error.
+    """End a failed step with all ranks. ``manager`` must already have an error.
 
     The failed vote aborts the connections, so that the other groups also request a new quorum.
     """

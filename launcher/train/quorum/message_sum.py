@@ -79,11 +79,9 @@ class _Messages:
             self._receives[peer] = buffer, self._group.recv([buffer], peer, TAG)
 
     def send(self, words: torch.Tensor, peer: int) -> None:
-        """Start sending a copy of ``words``."""
         self._sends.append(self._group.send([words.clone()], peer, TAG))
 
     def receive(self, peer: int) -> torch.Tensor:
-        """Wait for a peer's message and return it. The first call waits in the barrier while that message is sent."""
         if not self._has_passed_barrier:
             self._barrier()
             self._has_passed_barrier = True

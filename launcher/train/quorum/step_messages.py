@@ -81,7 +81,7 @@ class InterGroupMessage:
     expert_token_counts: NDArray[np.int64]
 
     def all_reduce(self, manager: StepManager) -> InterGroupMessage:
-        """Sum this message across all replica groups, wait for the result, and return it as a new message.
+        """Return the sum of this message across all replica groups.
 
         A lost group raises no exception here. Check ``manager`` for an error afterwards: if it has one, the result is
         undefined.

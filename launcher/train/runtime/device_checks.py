@@ -32,7 +32,7 @@ def select_device(kind: str) -> None:
 
 
 def require_driver(cuda_version: str | None) -> None:
-    """Raise `RankExit` if the driver hangs or its CUDA major version is too old for torch. NVML errors skip the check.
+    """Raise `RankExit` if the driver hangs or is too old for torch.
 
     ``cuda_version`` is the CUDA version for which torch was built, or None if it needs no NVIDIA driver.
     """
@@ -61,7 +61,7 @@ def require_supported_gpu(gpu: int) -> None:
     major, minor = torch.cuda.get_device_capability(gpu)
 
     def supports(arch: str) -> bool:
-        """Return True if this GPU can run the binary or PTX code built for ``arch``, and always for an AMD target.
+        """Return True if this GPU can run code that was built for ``arch``.
 
         An NVIDIA GPU runs binaries up to its version within the same major version, and can compile the PTX ("compute")
         of any version up to its own. AMD targets start with "gfx".

@@ -15,7 +15,7 @@ DUMP_VARIABLES = ("TORCH_NCCL_DUMP_ON_TIMEOUT", "TORCH_FR_DUMP_ON_TIMEOUT")
 
 @contextlib.contextmanager
 def preserve_dump_settings() -> Iterator[None]:
-    """Keep torchtitan's ``init_distributed`` from changing those of the `DUMP_VARIABLES` that are set.
+    """Keep torchtitan from overriding the `DUMP_VARIABLES` that are set.
 
     Works around: torchtitan enables dumps on a timeout whenever the Flight Recorder is on. torch reads the variables
     when it creates a process group, so they are restored before the default group is created.
@@ -25,7 +25,6 @@ def preserve_dump_settings() -> Iterator[None]:
     original = dist.init_process_group
 
     def init_process_group(*args: Any, **kwargs: Any) -> None:
-        """Restore the variables, and then initialize the default process group."""
         os.environ.update(values)
         original(*args, **kwargs)
 

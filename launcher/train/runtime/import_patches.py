@@ -17,7 +17,7 @@ from launcher.train.runtime.device_checks import select_device
 
 @contextlib.contextmanager
 def stub_unused_packages() -> Iterator[None]:
-    """Temporarily replace ``datasets`` with a stub and block boto3, unless already imported, to speed up imports.
+    """Temporarily stub ``datasets`` and block boto3, to speed up imports.
 
     Works around: torchtitan 0.2.2 imports `datasets`, and therefore pandas, for its data loader, which takes a seventh
     of the import time. TensorBoard imports the S3 client, if installed, to support writing to S3.
@@ -31,7 +31,7 @@ def stub_unused_packages() -> Iterator[None]:
 
 @contextlib.contextmanager
 def stub_modules(stubs: Mapping[str, Any]) -> Iterator[None]:
-    """Temporarily add ``stubs`` to ``sys.modules``, leaving modules that are already loaded untouched."""
+    """Temporarily stub modules that are not loaded yet."""
     modules: dict[str, Any] = sys.modules
     names = stubs.keys() - modules.keys()
     modules.update({name: stubs[name] for name in names})
@@ -44,9 +44,7 @@ def stub_modules(stubs: Mapping[str, Any]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def skip_compile_on_cpu(device: str) -> Iterator[None]:
-    """Temporarily make ``torch.compile`` a no-op if ``device`` is "cpu", and otherwise do nothing.
-
-    Models that train on CPU are small.
+    """Temporarily disable ``torch.compile`` on CPU, where models are small.
 
     Works around: torchtitan 0.2.2 compiles attention functions at import time. That loads the compiler, which takes a
     quarter of the import time.
@@ -62,11 +60,7 @@ def skip_compile_on_cpu(device: str) -> Iterator[None]:
 
 
 def prepare_device(kind: str) -> None:
-    """Prepare torchtitan 0.2.2 to train on the device type ``kind``. Call this before importing torchtitan.
-
-    For "cpu", this hides the GPUs and patches torchtitan's device detection and MoE kernels. Otherwise, it exits unless
-    CUDA is usable.
-    """
+    """Select the device type for torchtitan 0.2.2. Call this before importing it."""
     select_device(kind)
     if kind == "cpu":
         torch._utils._get_available_device_type = lambda: "cpu"  # torchtitan 0.2.2 would default to "cuda".
@@ -75,7 +69,7 @@ def prepare_device(kind: str) -> None:
 
 
 def load_cpu_moe_kernels() -> types.ModuleType:
-    """Return a new copy of torchtitan's MoE kernels module that uses its CPU implementation instead of triton.
+    """Load a copy of torchtitan's MoE kernels that does not need triton.
 
     Works around: torchtitan 0.2.2 imports these kernels for every model, and they require triton. It includes a CPU
     implementation but does not use it.

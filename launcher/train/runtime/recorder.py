@@ -19,7 +19,6 @@ class Recorder:
     """Appends events to the file at ``path``, or discards them if there is no path."""
 
     def __init__(self, path: str | None, *, replica: int, rank: int, attempt: int) -> None:
-        """Start a background writer for ``path``, if there is a path."""
         self.path = path
         self.replica = replica
         self.rank = rank
@@ -32,20 +31,20 @@ class Recorder:
         """The name of the innermost `busy` block."""
 
     def record(self, event: Event) -> None:
-        """Queue one event for the background writer, or discard it if there is no path. Disk errors are not raised."""
+        """Queue an event. Disk errors are not raised."""
         if self._file is None:
             return
         event = event.with_source(replica=self.replica, rank=self.rank, attempt=self.attempt, host=self.host)
         self._file.append(as_line(event).encode())
 
     def flush(self, timeout: float = FLUSH_TIMEOUT_SECONDS) -> None:
-        """Wait up to ``timeout`` seconds for all events to be written. This also happens automatically at exit."""
+        """Wait up to ``timeout`` seconds for all events to be written, as an exit does."""
         if self._file is not None:
             self._file.flush(timeout)
 
     @contextlib.contextmanager
     def busy(self, what: str) -> Iterator[None]:
-        """Record ``busy`` events around the block, which suspend hang detection for up to 30 minutes."""
+        """Suspend hang detection during the block, for up to 30 minutes."""
         outer_activity = self._activity
         self._activity = what
         self.record(BusyEvent(what=what))
@@ -59,16 +58,13 @@ class Recorder:
             self.record(BusyEvent(what=outer_activity))
 
     def attach_to_torchft(self) -> None:
-        """Divert torchft's structured logs from the text log to events: all errors, and quorums and commits on rank 0.
-
-        Errors are recorded on every rank.
-        """
+        """Divert torchft's structured logs from the text log to events."""
         torchft_records.forward_to_events(self.record, is_first_rank=self.rank == 0)
 
 
 @cache
 def recorder() -> Recorder:
-    """Return this process's recorder, created on first use, which writes to ``TFT_EVENTS`` if that is set."""
+    """Return this process's recorder."""
     settings = RankSettings.from_env()
     return Recorder(
         settings.events_file or None,

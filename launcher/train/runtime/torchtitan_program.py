@@ -27,7 +27,7 @@ class RunningTrainer:
 
     @property
     def completed_commits(self) -> int:
-        """The number of torchft commits that the completed steps imply: one per step, or per LocalSGD/DiLoCo sync."""
+        """The number of torchft commits that the completed steps imply."""
         config = self.fault_tolerance
         if not config.semi_sync_method:
             return self.completed_steps
@@ -36,7 +36,7 @@ class RunningTrainer:
 
     @property
     def groups_train_separately(self) -> bool:
-        """Whether several replica groups are configured to exchange gradients, but cannot because FSDP is not used.
+        """Whether the groups should exchange gradients, but cannot without FSDP.
 
         Works around: torchtitan 0.2.2 exchanges gradients in a hook of FSDP, and silently exchanges none without FSDP.
         """
@@ -47,7 +47,7 @@ class RunningTrainer:
 
 
 def find_running_trainer() -> RunningTrainer | None:
-    """Search the main thread's stack for torchtitan's trainer, and return its state or None if it is not recognized."""
+    """Search the main thread's stack for torchtitan's trainer."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame and not (frame.f_code.co_name == "train" and frame.f_code.co_filename.endswith(TRAINER_FILES)):
         frame = frame.f_back

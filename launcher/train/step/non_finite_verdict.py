@@ -70,7 +70,6 @@ class GroupReport(NamedTuple):
 
     @property
     def share(self) -> range | None:
-        """The share that the group computed in the second try, or None."""
         return range(self.share_start, self.share_stop, self.share_stride) if self.share_stride else None
 
 
@@ -105,21 +104,18 @@ class RetryState:
         return step == self._failed_step
 
     def record_failure(self, step: int) -> None:
-        """Remember ``step`` as the latest step with a non-finite gradient."""
         self._failed_step = step
 
     def skipped_before(self, step: int) -> int:
-        """Return the length of the latest run of skipped steps if it ends immediately before ``step``, or else 0."""
+        """Count the consecutive skipped steps immediately before ``step``."""
         return len(self._skipped) if self._skipped.stop == step else 0
 
     def record_skip(self, step: int) -> None:
-        """Add ``step`` to the run of consecutive skipped steps, or start a new run with it."""
         self._skipped = range(step - self.skipped_before(step), step + 1)
 
     # -- In each new quorum ----------------------------------------------------------------------
 
     def report(self, step: int) -> GroupReport:
-        """Return this group's history of ``step``."""
         history = self._replica, int(self.has_failed(step)), self.skipped_before(step)
         if self._second_try is None or self._second_try[0] != step:
             return GroupReport(*history)
@@ -127,7 +123,7 @@ class RetryState:
         return GroupReport(*history, share.start, share.stop, share.step, is_infinite)
 
     def merge(self, step: int, reports: Sequence[GroupReport]) -> None:
-        """Adopt the combined history of all participants, whose ``reports`` are in participant order."""
+        """Combine the histories in ``reports``, which are in participant order."""
         self._reports = reports
         if any(report.has_failed for report in reports):
             self.record_failure(step)
@@ -135,19 +131,19 @@ class RetryState:
 
     @property
     def replicas(self) -> list[int]:
-        """The replica numbers of the latest merged reports, in participant order."""
+        """The replica numbers in participant order."""
         return [report.replica for report in self._reports]
 
     # -- In each retry ---------------------------------------------------------------------------
 
     def assign_shares(self, shares: Sequence[range]) -> tuple[range, ...]:
-        """Start a retry, and return each participant's share for it, given the ``shares`` of an ordinary step."""
+        """Start a retry, and rotate the ordinary ``shares`` if that is due."""
         self._shares = shares
         self._is_rotated = len(shares) > 1 and [report.share for report in self._reports] == list(shares)
         return (shares[-1], *shares[:-1]) if self._is_rotated else tuple(shares)
 
     def decide(self, step: int, group: int, results: Sequence[TryResult]) -> RetryVerdict:
-        """Return the verdict on a retry with these ``results``, and remember the result of participant ``group``."""
+        """Return the verdict on a retry, and remember participant ``group``'s result."""
         self._second_try = None
         if (suspect := self._find_suspect(results)) is not None:
             return RetryVerdict(Action.MOVE, suspect)
@@ -161,7 +157,7 @@ class RetryState:
         return RetryVerdict(Action.SKIP if self.skipped_before(step) < self._max_skipped else Action.STOP)
 
     def _find_suspect(self, results: Sequence[TryResult]) -> int | None:
-        """Return the participant that most often got a non-finite result where another got a finite one, or None."""
+        """Find the participant that most often failed where another got a finite result."""
         sums = [result.is_sum_infinite for result in results]
         if any(sums) and not all(sums):  # All groups received the same sum, so this group's copy is corrupt.
             return sums.index(1)

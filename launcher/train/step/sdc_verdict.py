@@ -70,8 +70,6 @@ class SdcVerdict:
 def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step: int) -> SdcVerdict:
     """Decide which groups must move to another node after a gradient mismatch.
 
-    The verdict has no suspects if no group can be singled out, or if an earlier move did not help.
-
     The digests must not all be equal. The module docstring lists the rules.
     """
     verdict = _find_suspects(digests, step)
@@ -94,10 +92,7 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
 
 def _find_suspects(digests: Sequence[GradientDigests], step: int) -> SdcVerdict:
-    """Guess which groups are faulty from this comparison alone, using rules 1 to 6 of the module docstring.
-
-    The digests must not all be equal.
-    """
+    """Apply the module's rules 1 to 6 to digests that are not all equal."""
     non_finite = [digest.replica for digest in digests if digest.first == digest.second == NON_FINITE]
     if non_finite:
         suspects = non_finite[:1]
@@ -127,6 +122,5 @@ def _find_suspects(digests: Sequence[GradientDigests], step: int) -> SdcVerdict:
 
 
 def _format_groups(replicas: Sequence[int]) -> str:
-    """Format a non-empty list of replica numbers as text, such as "replica groups 0, 1 and 2"."""
     *some, last = map(str, replicas)
     return f"replica groups {', '.join(some)} and {last}" if some else f"replica group {last}"

@@ -19,11 +19,9 @@ from launcher.train.runtime.flight_recorder import preserve_dump_settings
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
-    """Initialize ``torch.distributed`` for this replica group, and return torchtitan's parallelism layout.
+    """Initialize ``torch.distributed``, and return torchtitan's parallelism layout.
 
-    All ranks of the group must call this. It exits if the group has several ranks but the layout does not use FSDP. It
-    also sets the flight recorder size in ``config`` if that has torchtitan's default, and enables symmetric memory for
-    asynchronous tensor parallelism on GPUs.
+    All ranks of the group must call this. It may change the Flight Recorder size in ``config``.
     """
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
@@ -66,14 +64,13 @@ def enable_symmetric_memory(group: dist.ProcessGroup) -> None:
 
 
 def patch_histc_for_cpu() -> None:
-    """Replace ``torch.histc`` process-wide with a version that accepts integer tensors on CPU.
+    """Make ``torch.histc`` accept integer tensors on CPU, process-wide.
 
     Works around: torch 2.13 has no integer histogram on CPU, and torchtitan's MoE layers use it to count tokens.
     """
     histogram = torch.histc
 
     def histc(values: torch.Tensor, **options: Any) -> torch.Tensor:
-        """Compute a histogram, converting integer input to float and the result back."""
         if values.is_floating_point():
             return histogram(values, **options)
         return histogram(values.float(), **options).to(values.dtype)

@@ -27,13 +27,11 @@ class TitanMetrics(MetricLoggers):
     """Computes metrics with torchtitan 0.2.2 and logs them to the console, the event file, TensorBoard and W&B."""
 
     def __init__(self, config: JobConfig, model: TitanModel, recorder: Recorder) -> None:
-        """Build torchtitan's metrics processor, log the job configuration, and start TensorBoard and W&B if enabled."""
         processor = MetricsProcessor(_with_loggers(config, tensorboard=False), model.dims)
         writer = functools.partial(_build_metric_logger, _with_loggers(config, tensorboard=True), model.dims)
         super().__init__(config, model, recorder, processor, LoggerContainer(), writer)
 
 
 def _with_loggers(config: JobConfig, *, tensorboard: bool) -> JobConfig:
-    """Return a copy of ``config`` with W&B disabled and TensorBoard set as given, for torchtitan's loggers."""
     metrics = dataclasses.replace(config.metrics, enable_tensorboard=tensorboard, enable_wandb=False)
     return dataclasses.replace(config, metrics=metrics)

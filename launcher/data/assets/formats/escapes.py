@@ -17,10 +17,7 @@ PARTIAL_ESCAPE_PATTERN = re.compile(
 
 
 def unescape_stream(parts: Iterable[str]) -> Iterator[str]:
-    """Yield text blocks with known backslash escapes decoded, even across blocks, turning an escaped CR into LF.
-
-    A CR that is written as a Unicode escape remains a CR. Unknown escapes are left unchanged.
-    """
+    """Decode the backslash escapes in text blocks, even across block boundaries."""
     rest = ""
     for part in parts:
         text = rest + part
@@ -32,6 +29,5 @@ def unescape_stream(parts: Iterable[str]) -> Iterator[str]:
 
 
 def _decode_escape(match: re.Match[str]) -> str:
-    """Return the text for an `ESCAPE_PATTERN` match, with a newline for the short escapes of CR and CRLF."""
     escaped = match[1]
     return ESCAPED_CHARS.get(escaped, escaped) if escaped else str(json.loads(f'"{match[0]}"'))

@@ -31,10 +31,7 @@ COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
 
 
 def stem_and_format(name: str) -> tuple[str, str]:
-    """Return ``(name without format and compression suffixes, format)``, with the format "" if it is unknown.
-
-    An unknown suffix stays in the name.
-    """
+    """Return a name without its known suffixes, and its format ("" if unknown)."""
     stem, suffix = _split_suffix(name)
     while suffix in COMPRESSION_SUFFIXES:
         name = stem
@@ -44,16 +41,15 @@ def stem_and_format(name: str) -> tuple[str, str]:
 
 
 def _split_suffix(name: str) -> tuple[str, str]:
-    """Split off the last suffix in lowercase: ``a.txt.GZ`` gives ``("a.txt", ".gz")``."""
     stem, dot, last = name.rpartition(".")
     return stem, f"{dot}{last}".lower()
 
 
 @contextlib.contextmanager
 def open_decompressed(path: Path) -> Iterator[io.BufferedReader]:
-    """Open a file for binary reading, decompressing it if needed, or raise KitError if it is unreadable or rejected.
+    """Open a file in a supported format, decompressing it if necessary.
 
-    Unsupported formats are rejected with UsageError. Read errors in the body of the context also become KitError.
+    Read errors in the body of the context also become KitError.
     """
     with translate_read_errors(path), path.open("rb") as raw:
         file = decompress.open_decompressed(raw)
@@ -70,7 +66,6 @@ def check_supported(path: Path) -> None:
 
 @contextlib.contextmanager
 def translate_read_errors(path: Path) -> Iterator[None]:
-    """Convert read and decompression errors for ``path`` to a one-line KitError."""
     try:
         yield
     except (EOFError, zlib.error, lzma.LZMAError) as error:

@@ -19,7 +19,7 @@ MIN_RULE_LINES = 3
 
 
 def separator_warning(text: str, special_tokens: Collection[str], *, is_plain_text: bool) -> str:
-    """Return a warning about the most frequent separator-like marker that is not in ``special_tokens``, or "".
+    """Return a warning about the most frequent possible separator, if any.
 
     Args:
         text: The start of the file's text.

@@ -38,7 +38,7 @@ class ImportFinder:
         self._hooks = {}
 
     def find_spec(self, name, path=None, target=None):
-        """Return a spec whose loader also runs the hooks if ``name`` is in `HOOKS` and not yet imported, or else None.
+        """Return a spec whose loader also runs the module's hooks, if any are pending.
 
         A script may call this without importing the module.
         """
@@ -52,7 +52,7 @@ class ImportFinder:
         return spec
 
     def _load(self, loader, module):
-        """Execute a module, then call its hooks on its first import, printing their errors instead of raising them."""
+        """Execute a module, and call its hooks on its first import."""
         del loader.exec_module  # Restore the loader's original method.
         loader.exec_module(module)
         if module.__name__ not in self._pending_modules:
@@ -67,13 +67,12 @@ class ImportFinder:
                 sys.stderr.write(message.format(module.__name__, error))
 
     def hooks(self, name):
-        """Return the hook object of the hook module ``name``, creating it on first use."""
         if name not in self._hooks:
             self._hooks[name] = import_isolated("launcher.extras.hooks." + name).create()
         return self._hooks[name]
 
     def at_exit(self):
-        """Write the error file for an uncaught exception, if any, and disable backups if it reports a full disk."""
+        """Report an uncaught exception to the process hooks."""
         error = getattr(sys, "last_value", None)
         if error is not None:
             self.hooks("process_hooks").on_failure(error)
@@ -97,7 +96,6 @@ def import_isolated(name):
 
 
 def launcher_module_names():
-    """Return the names in `sys.modules` that belong to a top-level module or package called ``launcher``."""
     return [name for name in sys.modules if name.partition(".")[0] == "launcher"]
 
 
@@ -114,7 +112,7 @@ def run_shadowed_sitecustomize():
 
 
 def is_inherited_from_other_job():
-    """Return True if this process is in a Slurm job other than the one that the hooks' configuration names.
+    """Return True if the hooks' configuration belongs to another Slurm job.
 
     This happens if a job submits another, which inherits its environment.
     """

@@ -30,7 +30,6 @@ class RecordingHandler:
     """Wraps a signal handler of the script, and records the signal in a file before calling it."""
 
     def __init__(self, handler: Callable[..., Any]) -> None:
-        """Store ``handler``, and read the directory for the records from ``TFT_HOOKS``, raising if that is not set."""
         import json
 
         self.handler = handler
@@ -38,7 +37,6 @@ class RecordingHandler:
         self._folder = json.loads(os.environ["TFT_HOOKS"])["TFT_RANKS"]
 
     def __call__(self, number: int, frame: Any) -> Any:
-        """Try to record the signal, unless it is a SIGTERM in a child process, and then call the script's handler."""
         # A child process also receives SIGTERM from its own parent, such as torchrun after another rank failed.
         if number != _signal.SIGTERM or os.environ.get("TFT_PROGRAM") == str(os.getpid()):
             try:  # noqa: SIM105
@@ -48,7 +46,6 @@ class RecordingHandler:
         return self.handler(number, frame)
 
     def _record(self, number: int) -> None:
-        """Atomically write the signal, time and task index to a ``.signal`` file in the ranks directory."""
         env = os.environ
         task, tasks = next(((env[a], env[b]) for a, b in TASK_VARIABLES if a in env and b in env), ("0", "1"))
         record = {"number": number, "t": time.time(), "task": int(task), "tasks": int(tasks)}
@@ -59,18 +56,16 @@ class RecordingHandler:
 
 
 def install() -> None:
-    """Patch the `signal` module so that SIGUSR1, SIGUSR2 and SIGTERM handlers installed later record their calls.
+    """Patch the `signal` module so that new handlers of stop signals record their calls.
 
     `signal.getsignal` still returns the script's own handler.
     """
     set_handler, get_handler = _signal.signal, _signal.getsignal
 
     def unwrap(handler: Any) -> Any:
-        """Return the script's own handler if ``handler`` is a `RecordingHandler`, or else ``handler`` itself."""
         return handler.handler if isinstance(handler, RecordingHandler) else handler
 
     def signal(number: int, handler: Any, /) -> Any:
-        """Set a handler, wrapped to record SIGUSR1, SIGUSR2 or SIGTERM, and return the previous one unwrapped."""
         if number in (_signal.SIGUSR1, _signal.SIGUSR2, _signal.SIGTERM) and callable(handler):
             try:  # noqa: SIM105
                 handler = RecordingHandler(handler)
@@ -79,7 +74,6 @@ def install() -> None:
         return unwrap(set_handler(number, handler))
 
     def getsignal(number: int, /) -> Any:
-        """Return the handler that the script installed, without the recording wrapper."""
         return unwrap(get_handler(number))
 
     signal.__doc__ = set_handler.__doc__

@@ -20,20 +20,20 @@ COPY_MARKER_VARIABLE = "launched"
 
 
 def rewrite_bash_source(text: str) -> str:
-    """Replace ``$BASH_SOURCE`` with ``$0``, so that the sourced copy of a script sees the original path."""
+    """Replace ``$BASH_SOURCE`` with ``$0``, so that the copy sees the original path."""
     return BASH_SOURCE_PATTERN.sub(r"\g<1>0", text)
 
 
 def command_script_index(words: Sequence[str]) -> int:
-    """Return the index of the shell script or ``-c`` text in a possibly wrapped command, or 0 if it runs none."""
+    """Return the `script_index` in a possibly wrapped command."""
     shell_position = shell_index(words) or 0
     return shell_position + script_index(words[shell_position:])
 
 
 def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
-    """Copy the command's shell script file, if any, into the run, unless a copy exists or a container is used.
+    """Copy the command's shell script into the run, unless it runs in a container.
 
-    The copy has ``$0`` in place of ``$BASH_SOURCE``. In a container, the same path may refer to a different file.
+    In a container, the same path may refer to a different file.
     """
     if (
         (text := read_command_script(words))
@@ -44,7 +44,7 @@ def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
 
 
 def with_script_copy(words: Sequence[str], copy: Path) -> list[str]:
-    """Return the command rewritten to source ``copy`` instead of its shell script, or unchanged if there is no copy.
+    """Rewrite the command to source ``copy``, if it exists, instead of its script.
 
     ``$0`` remains the original path.
     """

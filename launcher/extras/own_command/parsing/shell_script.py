@@ -35,7 +35,7 @@ BOOLEAN_FLAGS = (
 
 
 def script_index(words: Sequence[str]) -> int:
-    """Return the index of the script's path or ``-c`` text in a command that starts with a shell, otherwise 0."""
+    """Return the index of a shell's script or ``-c`` text, or 0 without a shell."""
     position = 1 if os.path.basename(words[0]) in SHELLS else 0
     while position and words[position:] and words[position].startswith(("-", "+")):
         flag = words[position]
@@ -46,7 +46,7 @@ def script_index(words: Sequence[str]) -> int:
 
 
 def read_script_text(words: Sequence[str]) -> str:
-    """Return the ``-c`` text or the contents of the shell script that ``words`` runs, or "" if none can be read."""
+    """Return the ``-c`` text or the shell script that ``words`` runs, or ""."""
     position = script_index(words)
     if not words[position:]:
         return ""
@@ -71,11 +71,7 @@ class ParsedFlags:
 
     @classmethod
     def parse(cls, words: Sequence[str]) -> ParsedFlags:
-        """Split ``words`` into flags and the wrapped command, guessing which flags take a value.
-
-        A flag takes the next word unless it is in `BOOLEAN_FLAGS`, or that word is a flag or ends in
-        ``.py`` or ``.sh``.
-        """
+        """Split ``words`` into flags and the wrapped command, guessing which flags take a value."""
         values: dict[str, str] = {}
         name = ""  # The flag that is waiting for its value.
         for index, word in enumerate(words):
@@ -94,14 +90,11 @@ class ParsedFlags:
         return cls(values)
 
     def number(self, name: str) -> int:
-        """Return a flag's value as an integer (a range's maximum) or 0 if absent, raising `UsageError` if invalid."""
+        """Return a flag's integer value (for a range, its maximum), or 0 if it is absent."""
         return parse_positive_int(self.values[name].rpartition("-")[2], f"--{name}") if name in self.values else 0
 
     def requested_resources(self) -> tuple[int, int, int]:
-        """Return ``(maximum nodes, tasks per node, GPUs per node)``, derived from totals if needed, or else (1, 0, 0).
-
-        Totals are divided and rounded up. This raises `UsageError` if a node or task count is not a positive integer.
-        """
+        """Return ``(maximum nodes, tasks per node, GPUs per node)``, by default (1, 0, 0)."""
         tasks = self.number("ntasks")
         tasks_per_node = self.number("ntasks-per-node")
         nodes = self.number("nodes")
@@ -121,21 +114,19 @@ def _divide_rounding_up(total: int, divisor: int) -> int:
 
 
 def parse_positive_int(text: str, flag: str) -> int:
-    """Parse the value of ``flag``, and raise `UsageError` unless it is a positive integer."""
     if not text.isdecimal() or not int(text):
         raise UsageError(f"{flag} is {text or 'empty'}; expected a positive integer")
     return int(text)
 
 
 def override_flags(words: Sequence[str], flags: Mapping[str, str]) -> list[str]:
-    """Return the arguments with ``flags`` in front, removing flags of the same names up to any wrapped command.
+    """Put ``flags`` in front of the arguments, and remove flags of the same names.
 
     The arguments of a wrapped command, such as the one that srun runs, are unchanged. The overridden flags must take a
     value, because the word after one without ``=`` is removed too.
     """
 
     def is_overridden(word: str) -> bool:
-        """Return True if ``word`` names one of the replacement flags."""
         return word.lstrip("-").partition("=")[0].replace("_", "-") in names
 
     names = {name.replace("_", "-") for name in flags}

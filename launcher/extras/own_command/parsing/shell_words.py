@@ -15,10 +15,7 @@ EVAL_SCRIPT = 'eval "$@"'
 
 
 def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
-    """Return ``words`` in a form that `os.execvp` can run, even if they rely on shell features.
-
-    Leading ``NAME=value`` words get the program ``env`` in front, and a command that needs a shell gets ``bash -c``.
-    """
+    """Return ``words`` in a form that `os.execvp` can run, even if they rely on shell features."""
     assignments = list(itertools.takewhile(lambda word: re.match(r"[A-Za-z_]\w*=", word), words))
     command = list(words[len(assignments) :])
     if command and _needs_shell(command[0], env):
@@ -27,7 +24,6 @@ def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
 
 
 def _needs_shell(name: str, env: Mapping[str, str]) -> bool:
-    """Return True for a text file without ``#!``, or for one of `BUILTINS` or an exported function not on PATH."""
     path = shutil.which(name, path=env.get("PATH"))
     if path is None:
         return name in BUILTINS or f"BASH_FUNC_{name}%%" in env

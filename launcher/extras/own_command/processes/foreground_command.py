@@ -38,7 +38,6 @@ class ReplayableStdin:
     """The command's stdin, replayed for each attempt if it is a file or data that was already in a pipe at startup."""
 
     def __init__(self) -> None:
-        """Remember stdin's current offset if it is a file, or copy its pending data if it is a pipe."""
         self._start_offset: int | None = None
         self._pipe_content = b""
         self._is_used = False
@@ -50,10 +49,9 @@ class ReplayableStdin:
                 self._pipe_content = _peek_stdin_pipe()
 
     def open(self) -> int | None:
-        """Prepare stdin for the next attempt, and return a descriptor to use, or None if the command should inherit it.
+        """Prepare stdin for the next attempt, and return a descriptor or None to inherit it.
 
-        The first call changes nothing and returns None. Later calls rewind a file and return None, or return a new pipe
-        with the data that was pending at startup, if there was any. The caller must close the descriptor.
+        The caller must close the descriptor.
         """
         is_first = not self._is_used
         self._is_used = True
@@ -68,7 +66,7 @@ class ReplayableStdin:
 
 
 def _peek_stdin_pipe() -> bytes:
-    """Return up to 64 KiB of the data that is in the stdin pipe, without consuming it or waiting for more."""
+    """Return the pending data of the stdin pipe, without consuming it or blocking."""
     read_fd, write_fd = os.pipe()
     size = ctypes.CDLL(None).tee(0, write_fd, PIPE_BYTES, SPLICE_F_NONBLOCK)
     os.close(write_fd)
@@ -83,12 +81,12 @@ class ForegroundCommand(CommandProcess):
 
     @property
     def exit_code(self) -> int:
-        """The exit code as a shell would report it, or 1 if the command is still running and has to be killed."""
+        """The exit code as a shell would report it, or 1 if the command is still running."""
         code = self._process.poll()
         return 1 if code is None else code if code >= 0 else 128 - code
 
     def _spawn(self, log: Path) -> None:
-        """Start the command or its script copy with a replayable stdin, and tee non-terminal output into ``log``."""
+        """Start the command, and tee its non-terminal output into ``log``."""
         ForegroundCommand._stdin = ForegroundCommand._stdin or ReplayableStdin()
         file = ForegroundCommand._stdin.open()
         argv = [*self._spec.flags, *self._spec.resume_flags]
@@ -111,10 +109,7 @@ class ForegroundCommand(CommandProcess):
             self._exit_stack.callback(copier.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
 
     def forward_signal(self, number: int) -> None:
-        """Forward a signal to the command after a short delay, unless the sender also signaled the command directly.
-
-        SIGTERM goes to the command's job steps if it has any, and to the known ranks if the command is a shell.
-        """
+        """Forward a signal, unless the sender also signaled the command directly."""
         time.sleep(SIGNAL_FORWARD_DELAY_SECONDS)
         if parent.has_pending_signal(self._process.pid, number):
             return
@@ -129,14 +124,14 @@ class ForegroundCommand(CommandProcess):
                 os.kill(pid, number)
 
     def leave(self) -> None:
-        """Request a graceful exit with SIGTERM, sent to the ranks, the job steps or else the command itself."""
+        """Request a graceful exit with SIGTERM."""
         if self._live_processes() and self._env.get("SLURM_JOB_NUM_NODES", "1") == "1":
             super().leave()
         else:
             self.forward_signal(signal.SIGTERM)
 
     def _terminate_steps(self) -> bool:
-        """Send SIGTERM to the command's job steps and local ranks, or return False if it has no steps or uses MPI.
+        """Send SIGTERM to the command's job steps, or return False if it has none or uses MPI.
 
         The tasks of an MPI launcher are daemons, and the launcher forwards the signal itself.
         """
@@ -169,7 +164,6 @@ class ForegroundCommand(CommandProcess):
 
 
 def _tee_output(source: int, stream: int, log: Path) -> None:
-    """Copy ``source`` to ``stream`` and ``log`` until EOF or an I/O error, ignoring failures to write ``log``."""
     with contextlib.ExitStack() as opened, contextlib.suppress(OSError):
         file = None
         with contextlib.suppress(OSError):  # a full disk

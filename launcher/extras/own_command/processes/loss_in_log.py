@@ -26,14 +26,14 @@ TAIL_BYTES = 1 << 16
 
 
 def read_latest_loss(log: str) -> float | None:
-    """Guess the latest training loss from the last 64 KiB of the file ``log``, or return None if none can be read."""
+    """Guess the latest training loss from the end of the file ``log``."""
     tail = ANSI_COLOR_PATTERN.sub(b"", read_last_bytes(log, TAIL_BYTES))
     lines = LINE_BREAK_PATTERN.split(WRAPPED_LOSS_PATTERN.sub(rb"\1 ", tail))
     return next((loss for line in reversed(lines) if (loss := parse_loss(line)) is not None), None)
 
 
 def parse_loss(line: bytes) -> float | None:
-    """Return the first training loss in a log line, skipping likely evaluation losses, or None if there is none."""
+    """Return the first loss in a line that does not look like an evaluation loss."""
     for match in LOSS_PATTERN.finditer(line):
         train_prefix, train_suffix, loss = match.groups()
         if train_prefix or train_suffix or not EVAL_PATTERN.search(line, 0, match.start()):

@@ -27,11 +27,10 @@ AFTERMATH_LINES = 5
 
 
 def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
-    """Return a failure if Python crashed in a shell script that exited with 0 and a restart is safe, or else None.
+    """Return a failure if Python crashed in a shell script that exited with 0.
 
-    This only logs a warning if a restart could repeat finished work, because ranks had started or the crash is older
-    than `AFTERMATH_SECONDS`, or if the script may have expected the crash, as in ``python probe.py || fallback``. An
-    exception in ``python -c`` is ignored.
+    This only logs a warning if a restart could repeat finished work, or if the script may have expected the crash, as
+    in ``python probe.py || fallback``.
 
     Args:
         ranks_dir: The directory with the attempt's log and errors.
@@ -49,10 +48,7 @@ def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failu
 
 
 def _crashes(ranks_dir: Path) -> Iterator[tuple[str, float, ExitInfo]]:
-    """Yield each recorded crash, except in inline Python, and each fatal message in the last five lines of the log.
-
-    An item consists of the message, the time and the classification.
-    """
+    """Yield the message, time and classification of each crash."""
     for path in sorted(ranks_dir.glob("*.error")):
         with contextlib.suppress(OSError, ValueError, KeyError):
             error = json.loads(path.read_text())

@@ -45,7 +45,7 @@ class RemoteNodes:
     """Finds, inspects, profiles and terminates the ranks that one attempt's command started on other nodes."""
 
     def __init__(self, ranks_folder: Path, only: str = "") -> None:
-        """Prepare to read the node directories below ``ranks_folder``, or just that of the node ``only`` if given.
+        """Prepare to read the node directories below ``ranks_folder``.
 
         Args:
             only: Ignore all nodes but this one, because each node runs its own copy of the command.
@@ -54,19 +54,18 @@ class RemoteNodes:
         self._only_node = only
 
     def folders(self) -> list[Path]:
-        """Return the directory of each node with a registered remote rank, limited to ``only`` if that was set."""
+        """Return the directory of each node with a registered remote rank."""
         found = sorted(self._root.glob("*")) if exists_in_listing(self._root) else []
         return [folder for folder in found if self._only_node in ("", folder.name)]
 
     def records(self) -> dict[int, RankRecord]:
-        """Read the registration records of all remote ranks, including those that have exited, by rank number."""
+        """Read the records of all remote ranks, including those that have exited."""
         return {number: record for folder in self.folders() for number, record in read_records(folder).items()}
 
     def inspect(self, dead: Collection[tuple[str, int]], *, with_stacks: bool, is_last: bool) -> list[NodeReport]:
-        """Query all nodes in parallel for one report each, and with ``is_last``, also resume their stopped ranks.
+        """Query all nodes in parallel.
 
-        Resuming is needed to obtain their stacks. A node is skipped if all its ranks have exited or are among the
-        ``dead`` (node, pid) pairs.
+        ``dead`` contains (node, pid) pairs. ``is_last`` resumes stopped ranks, which is needed to obtain their stacks.
         """
         request = {"do": "inspect", "with_stacks": with_stacks, "is_last": is_last}
         folders = self.folders()
@@ -74,7 +73,7 @@ class RemoteNodes:
             return list(pool.map(lambda folder: _inspect_node(folder, request, dead), folders))
 
     def terminate(self) -> bool:
-        """Request SIGTERM for all remote ranks in the background, and return False if none has ever registered."""
+        """Terminate the remote ranks in the background, or return False if none has registered."""
         folders = self.folders()
         for folder in folders:
             threading.Thread(target=_terminate_node, args=(folder,), daemon=True).start()
@@ -98,11 +97,7 @@ class RemoteNodes:
 
 
 def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
-    """Request a report from one node's watcher, unless all of the node's ranks have exited.
-
-    If the request times out, the ranks are reported as unresponsive. If the watcher has not started or the file system
-    fails, the report has ``is_unknown`` set.
-    """
+    """Request a report from one node's watcher."""
     try:
         names = os.listdir(folder)
         running = {
@@ -125,6 +120,5 @@ def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tup
 
 
 def _terminate_node(folder: Path) -> None:
-    """Request that a node's watcher send SIGTERM to its ranks, ignoring errors and timeouts."""
     with contextlib.suppress(KitError, OSError, ValueError):  # The ranks are then killed after the timeout.
         node_watcher.send_request(folder, {"do": "terminate"}, RESPONSE_TIMEOUT_SECONDS)

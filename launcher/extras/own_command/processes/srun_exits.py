@@ -45,14 +45,13 @@ class SrunLog:
     """Reads srun's reports of failed tasks incrementally from one log file."""
 
     def __init__(self, path: Path) -> None:
-        """Prepare to read ``path`` from its start, without opening it yet."""
         self._path = path
         self.bytes_read = 0
         self._partial = b""
         self._teardown_until = 0.0
 
     def read_new_exits(self) -> list[tuple[int, ProcessExit]]:
-        """Return the task index and exit of each newly logged failure, timed at this call, ignoring read errors."""
+        """Return the task index and exit of each new failure, timed at this call."""
         lines: list[bytes] = []
         with contextlib.suppress(OSError), self._path.open("rb") as file:
             file.seek(self.bytes_read)
@@ -64,7 +63,6 @@ class SrunLog:
         return [found for line in lines for found in self._parse(line.decode(errors="replace"))]
 
     def _parse(self, line: str) -> list[tuple[int, ProcessExit]]:
-        """Return the ``(task, exit)`` pairs in a log line, and note if srun has started killing the remaining tasks."""
         if TEARDOWN.search(line):
             self._teardown_until = time.monotonic() + TEARDOWN_WINDOW_SECONDS
         if not (match := TASK_FAILED.search(line)):

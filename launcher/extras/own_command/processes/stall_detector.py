@@ -39,7 +39,7 @@ class IdleTimer:
         self._updated_at = self._read_at = time.monotonic()
 
     def update(self, *, must_read_logs: bool) -> None:
-        """Read the logs if that is due, and inspect the ranks unless the latest read found progress.
+        """Update the idle time from the logs and the ranks.
 
         The first inspection has nothing to differ from, so the idle time then counts from the last progress.
         """
@@ -77,7 +77,7 @@ def watch_for_stall(
     report: Callable[[], None],
     over: threading.Event,
 ) -> bool:
-    """Poll the ranks, and return True once they have been idle for ``timeout`` seconds, or False if ``over`` is set.
+    """Return True once the ranks have been idle for ``timeout`` seconds.
 
     ``report`` is called once for each stall that lasts `HANG_TIMEOUT_SECONDS`. With a ``timeout`` of 0, stalls are only
     reported.
@@ -102,7 +102,7 @@ def watch_for_stall(
 
 
 def activity_fingerprint(ranks: Sequence[RankSnapshot]) -> Hashable:
-    """Return a value that changes with the ranks' responsiveness, collectives, main stacks and activity counters."""
+    """Return a value that changes when the ranks show any activity."""
     return tuple(
         (
             rank.rank,

@@ -35,10 +35,9 @@ class StandbyTorchrun:
         )
 
     def activate(self, spec: LaunchSpec, env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes] | None:
-        """Make the waiting torchrun start its ranks and return it, or dismiss it and return None if it is unusable.
+        """Make the standby start its ranks, or return None if it is unusable.
 
-        It is unusable if it has exited or has a different command. Its stdin is closed in every case, which makes an
-        unused standby exit.
+        Its stdin is closed in every case, which makes an unused standby exit.
         """
         changed = {name: value for name, value in env.items() if self._env.get(name) != value}
         message = {"env": changed, "log": str(log), "flags": list(spec.resume_flags)}
@@ -51,7 +50,7 @@ class StandbyTorchrun:
 
 
 def supports_standby(spec: LaunchSpec, env: Mapping[str, str]) -> bool:
-    """Return True if the command can be started before its attempt: a plain torchrun with hooks and no container.
+    """Return True for a plain torchrun with hooks and no container.
 
     Any other command might do work before it starts the ranks, so it cannot be started early.
     """
@@ -65,7 +64,7 @@ def supports_standby(spec: LaunchSpec, env: Mapping[str, str]) -> bool:
 
 
 def spawn_command(words: Sequence[str], env: Mapping[str, str], log: Path, *, stdin: int) -> subprocess.Popen[bytes]:
-    """Start a command that appends its output to ``log``. Its process tree is killed when this process exits."""
+    """Start a command whose process tree is killed when this process exits."""
     with log.open("ab") as file:
         return subprocess.Popen(
             parent.die_with_parent_argv(words, parent.KILL_TREE_FLAG), env=env, stdin=stdin, stdout=file, stderr=file

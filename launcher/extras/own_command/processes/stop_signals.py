@@ -26,11 +26,10 @@ class StopSignal:
 
 
 def latest_stop_signal(folder: Path) -> StopSignal | None:
-    """Return the latest SIGUSR1 or SIGUSR2 that any process handled, or SIGTERM that all tasks handled, or else None.
+    """Return the latest stop signal recorded in an attempt's ranks directory.
 
-    ``folder`` is the attempt's ranks directory.
-
-    After a task fails, srun and mpirun send SIGTERM to the remaining tasks, which is part of the failure.
+    SIGTERM counts only if all tasks handled it, because srun and mpirun send it to the remaining tasks after a task
+    fails.
     """
     handled = []
     for path in folder.glob("*.signal"):

@@ -17,15 +17,15 @@ Roles = Mapping[str, str]
 
 
 def state_file_patterns(save: Roles) -> set[str]:
-    """Return the paths of a save's weight and optimizer files, with each number replaced by ``#``."""
+    """Return the path patterns of a save's weight and optimizer files."""
     return {path_pattern(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
 
 
 def is_best_copy(path: str, tensor_files: Collection[str]) -> bool:
-    """Guess whether ``path`` is part of a copy of the best model, which is saved only after some validations.
+    """Guess whether ``path`` belongs to a copy of the best model.
 
-    The name of the file or of its directory must contain ``best``. A directory counts only if some of the script's
-    ``tensor_files`` are outside it. Otherwise, it is the output directory, as in ``runs/best-lr/model.pt``.
+    Such a copy is saved only after some validations. A directory that holds all ``tensor_files`` is the output
+    directory, as in ``runs/best-lr/model.pt``, so its name does not count.
     """
     folder, name = os.path.split(path)
     if "best" in name:
@@ -34,7 +34,7 @@ def is_best_copy(path: str, tensor_files: Collection[str]) -> bool:
 
 
 def without_best(*saves: Roles) -> Iterator[Roles]:
-    """Yield each save without its copies of the best model, or unchanged if no other weights or state would remain."""
+    """Yield each save without its best-model copies, unless they are its only state."""
     tensor_files = [path for save in saves for path, role in save.items() if role != PLAIN]
     for save in saves:
         regular = {path: role for path, role in save.items() if not is_best_copy(path, tensor_files)}
@@ -42,7 +42,7 @@ def without_best(*saves: Roles) -> Iterator[Roles]:
 
 
 def is_same_series(written: Roles, previous: Roles) -> bool:
-    """Guess from the path patterns whether ``written`` is (part of) the next version of the checkpoint ``previous``."""
+    """Guess whether ``written`` belongs to the next version of ``previous``."""
     written, previous = without_best(written, previous)
     folders = set(map(os.path.dirname, previous))
     # In a separate directory, even a small tensor file identifies the checkpoint.
@@ -55,7 +55,7 @@ def is_same_series(written: Roles, previous: Roles) -> bool:
 
 
 def lacks_files(written: Roles, previous: Roles) -> bool:
-    """Guess whether the checkpoint ``written`` is incomplete, because it lacks a needed file that ``previous`` had.
+    """Guess whether ``written`` lacks a needed file that ``previous`` had.
 
     Logs, metrics and additional copies of the model are not needed: a script may write them much later, or not at all.
     """
@@ -71,7 +71,6 @@ def lacks_files(written: Roles, previous: Roles) -> bool:
     folder_patterns = set(map(path_pattern, folders))
 
     def is_needed(path: str, role: str) -> bool:
-        """Guess whether the new checkpoint is incomplete without a counterpart of this file of the previous one."""
         folder, name = os.path.split(path)
         is_elsewhere = folder not in state_folders and own_folders.isdisjoint(Path(path).parents)
         if is_elsewhere and not name.endswith(CHECKPOINT_SUFFIXES):

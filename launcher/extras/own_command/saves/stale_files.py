@@ -16,7 +16,7 @@ MTIME_TOLERANCE_SECONDS = 5.0
 
 
 def remove_stale_files(spec: LaunchSpec) -> None:
-    """Delete this node's shared memory from earlier attempts and, only on node 0, their lock and rendezvous files.
+    """Delete the stale files of earlier attempts.
 
     Call this before the node's ranks start.
     """

@@ -41,10 +41,6 @@ def _record_activities(state: RunState, event: Event) -> None:
 
 
 def _activity_label(state: RunState, replica: int) -> str:
-    """Return a group's activity label for the report, counting a planned exit as waiting.
-
-    The label is "waiting", "healing", "training", "validating", "stalled" or "lost", or "" if the group is done.
-    """
     group = state.group(replica)
     incident = state.unresolved_incident(replica)
     if group.state is GroupState.LOST and incident is not None and incident.is_planned:

@@ -19,7 +19,6 @@ WARMUP_STEPS = 3
 
 
 def main(folder: Path, width: int, rows: int, steps: int) -> None:
-    """Run one turn of ``steps`` steps whenever it is requested, until the process is stopped."""
     is_on_gpu = torch.cuda.is_available()
     if is_on_gpu:
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))

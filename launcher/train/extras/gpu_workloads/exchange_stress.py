@@ -29,7 +29,7 @@ SMALL_LAYER_WIDTH = 64
 
 
 def stress_exchange(plan: StressPlan) -> StressResult:
-    """Run this rank's part of the stress test, or raise if an exchange fails or a sum is wrong."""
+    """Run this rank's part of the stress test."""
     rank = StressRank(plan)
     rank.connect()
     rank.verified_step()  # Loads the libraries, which the timing excludes.
@@ -59,7 +59,7 @@ class StressRank:
     """A rank of one of the two replica groups. All ranks of both groups form one torch.distributed job."""
 
     def __init__(self, plan: StressPlan) -> None:
-        """Join the job, and allocate the gradients and a layer. On CPUs, gloo replaces NCCL."""
+        """Join the job. On CPUs, gloo replaces NCCL."""
         self._method = plan.method
         self._timeout = timedelta(seconds=plan.timeout_seconds)
         nccl.set_connect_timeout(self._timeout)
@@ -104,7 +104,7 @@ class StressRank:
             reconfigure_with_store(self._peers, store, self._group_index, GROUPS, self._timeout)
 
     def verified_step(self) -> None:
-        """Exchange all buckets while a layer is computed, and raise RuntimeError if a sum is wrong."""
+        """Exchange all buckets, and verify their sums."""
         self._exchange()
         # Group 0 sends the bucket's index, and group 1 sends one more.
         is_wrong = torch.stack([(total != 2 * bucket + 1).any() for bucket, total in enumerate(self.totals)])
@@ -112,7 +112,7 @@ class StressRank:
             raise RuntimeError(f"the sums of buckets {wrong} are wrong")
 
     def exchange_until_aborted(self) -> None:
-        """Exchange buckets until a timer aborts the connections, as the trainer does when it loses a group."""
+        """Exchange buckets until a timer simulates the loss of a group."""
         delay = self._connections * 7 % 50 * 0.002  # Each abort hits another phase of the exchange.
         is_torchft = self._method == "torchft_allreduce"
         timer = threading.Timer(delay, self._peers.abort if is_torchft else self._peers.abort_in_background)
@@ -122,7 +122,7 @@ class StressRank:
         timer.join()
 
     def _run_abortable_step(self) -> bool:
-        """Exchange all buckets alongside the FSDP traffic, and return True if the exchange failed.
+        """Exchange all buckets, and return True if the exchange failed.
 
         As in training, the backward pass continues after a failure. The ranks of a group detect the abort at different
         buckets, and would otherwise call different numbers of FSDP collectives.
@@ -143,7 +143,6 @@ class StressRank:
         return bool(flag)
 
     def _exchange(self) -> None:
-        """Compute a layer and sum a bucket into `totals` in turn, or raise if the connections fail."""
         if self._method in ("allreduce", "torchft_allreduce"):
             for bucket, total in enumerate(self.totals):
                 self._compute_layer()
@@ -159,7 +158,7 @@ class StressRank:
         self._tree.finish()
 
     def _compute_layer(self) -> None:
-        """Imitate FSDP's backward pass through one layer: an all-gather, a matrix product and a reduce-scatter."""
+        """Imitate FSDP's backward pass through one layer."""
         dist.all_gather_single(self._layer, self._shard, group=self._fsdp_group)
         dist.reduce_scatter_single(self._shard, self._layer @ self._layer, group=self._fsdp_group)
         self._shard.fill_(1)

@@ -20,7 +20,6 @@ STEP_INTERVAL_SECONDS = 0.2
 
 
 def main(after_step: Callable[[], None] = lambda: None) -> None:
-    """Train until the process is stopped, and call ``after_step`` after each step."""
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
     parser.add_argument("--limit", type=float, default=600.0)
@@ -66,7 +65,7 @@ def main(after_step: Callable[[], None] = lambda: None) -> None:
 
 
 def hang_if_requested(folder: Path) -> None:
-    """Sleep for a day if the file ``sleep`` exists, which is deleted first so that a restart does not hang."""
+    """Hang if the file ``sleep`` exists, deleting it so that a restart does not hang."""
     if (folder / "sleep").exists():
         (folder / "sleep").unlink()
         time.sleep(24 * 3600)
