@@ -291,7 +291,7 @@ def test_gpu_check_job_requests_one_node_with_profile_flags_and_short_time_limit
     options = {"nodes_per_replica": 2, "replicas": 4, "sbatch_flags": "--constraint=ib --signal=TERM@900"}
     settings = resolve_settings(options, {}, "h100")
     flags = job_flags(build_request(settings, only="", full=False, patience=1.0, is_small=False), settings)
-    expected = "--export=ALL --gpus-per-node=8 --partition=h100 --constraint=ib --nodes=1 --no-requeue --time=12"
+    expected = "--export=ALL --gpus-per-node=8 --partition=h100 --constraint=ib --nodes=1 --no-requeue --time=14"
     assert flags == expected.split()
 
 
