@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,6 +21,7 @@ def test_summary_has_blockers_then_labelled_facts_then_one_suggestion(
 ) -> None:
     model = ModelCheckResult(parameters=8_030_261_248, speed=6000.0, gpu_memory=55 * 2.0**30)
     monkeypatch.setattr(checks, "run_model_check", lambda *args: model)
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=10**12))
     monkeypatch.chdir(tmp_path)
     settings = resolve_settings({"config": str(REPOSITORY / "configs/llama3.1-8b.toml"), "replicas": groups}, {})
     training = checks.check_training(settings, needs_data=False)
