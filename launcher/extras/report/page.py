@@ -29,7 +29,7 @@ from launcher.monitor.formatting import (
     pluralize,
     sanitize_text,
 )
-from launcher.monitor.state.incidents import SILENT_CAUSES, Incident
+from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
 
 #: Maximum number of incidents on the page. `monitor --once --json` lists all of them.
@@ -196,7 +196,7 @@ def _thin_out(commits: Sequence[tuple[float, int]], interval: float) -> list[tup
 def _restart_began_at(incident: Incident) -> float:
     """Return when a restart began, excluding the time to detect a silent failure."""
     detected_at = incident.detected_at or incident.opened_at
-    return detected_at if incident.cause in SILENT_CAUSES else incident.first_symptom_at
+    return detected_at if incident.is_silent else incident.first_symptom_at
 
 
 def _timed_restarts(state: RunState) -> list[Incident]:

@@ -71,6 +71,12 @@ def test_stall_of_a_suspended_run_names_the_suspension():
     assert "stacks" not in finding.message
 
 
+def test_run_is_not_healthy_while_a_suspended_group_is_still_in_the_quorum():
+    slurm = ClusterStatus(jobs=[array_task(0, "RUNNING"), array_task(1, "SUSPENDED")])
+    verdict = judge(Snapshot(state=training_state(), now=112.0, slurm=slurm), [])
+    assert (verdict.headline, verdict.reason) == ("DEGRADED", "replica 1 is not training (SUSPENDED in Slurm)")
+
+
 def test_misspelled_section_is_not_reported_as_renamed():
     known = ["optimizer.lr", "debug.seed", "training.steps"]
     assert unknown_field_message("optimiser.lr", known).endswith("did you mean optimizer.lr?")

@@ -177,4 +177,5 @@ def test_group_suspended_by_slurm_is_reported_as_preempted_only_after_it_leaves_
     assert event.replica == 1
     apply_event(state, event)
     assert state.incidents[0].why == "preempted"
+    assert state.incidents[0].first_symptom_at == state.incidents[0].last_commit < 112.0
     assert list(events_from_status(state, status)) == []
