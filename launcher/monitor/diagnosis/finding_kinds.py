@@ -54,7 +54,10 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Checkpoint uploads are overdue", "Yes", "Check the object storage, and run `launcher upload`"
     ),
     "disk_full": FindingKind(
-        "The run's disk or quota is full", "Yes, without checkpoints and logs", "Free some space", Response.USER
+        "The run's disk or quota is full",
+        "Yes, without checkpoints and logs",
+        "[Free some space](../guides/checkpoints.md#free-disk-space)",
+        Response.USER,
     ),
     "ended_early": FindingKind(
         "All tasks exited before the last step",

@@ -91,6 +91,15 @@ def test_name_of_two_active_runs_selects_none_for_a_change(launcher, tmp_path, f
         runs.find_run_or_active(outputs, "lr3", Slurm())
 
 
+def test_status_without_a_run_names_the_other_active_runs(launcher, tmp_path, fake_run):
+    for job in 49, 50:
+        Outputs(tmp_path).run_for_array(job).create(replace(MANIFEST, created=job))
+    assert "also active" not in launcher("status")
+    fake_run.on(*QUEUED_ARRAYS_QUERY, out="49\n50\n")
+    assert "also active: tft-49 (" in launcher("status")
+    assert "also active" not in launcher("status", "50")
+
+
 def test_queued_copy_of_the_job_script_is_listed_with_its_name(launcher, project, fake_run):
     Path("mine.sh").write_text('module load cuda\ntft_replica_group replica "$@"\n')
     set_task_states(fake_run, "PENDING")
@@ -166,6 +175,12 @@ def test_teammate_gets_the_owners_status_without_reading_logs(launcher, run, gua
     assert status.pop("published_at")
     assert status == expected
     assert launcher("list") == table
+
+
+def test_teammate_learns_who_can_cancel_a_hidden_run(launcher, run, guardian, become_teammate):
+    become_teammate()
+    assert "only from alice, account coordinators and operators" in launcher("cancel", "50")
+    assert not run.cancel_marker.exists()
 
 
 def test_owner_uses_the_published_status_only_after_an_update(launcher, run, guardian):
