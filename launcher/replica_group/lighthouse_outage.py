@@ -23,12 +23,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from launcher.common.absorbed_errors import absorb
-from launcher.common.errors import LAUNCHER, KitError
+from launcher.common.errors import KitError
 from launcher.common.files import create_once, exists_in_listing
 from launcher.common.logs import logger
 from launcher.lighthouse.hosted import start_hosted
 from launcher.lighthouse.process import terminate_supervisor
-from launcher.lighthouse.registry import Address, Election, LighthouseDir, TakeoverTerms
+from launcher.lighthouse.registry import Address, Election, LighthouseDir, TakeoverTerms, format_restart_command
 from launcher.node.task_context import TaskContext
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import is_guardian_running
@@ -172,4 +172,4 @@ class OutageHandler:
 
     @property
     def _restart_command(self) -> str:
-        return f"{LAUNCHER} lighthouse up --detach --name {self._folder.name}"
+        return format_restart_command(self._folder.name, self._context.run.path.parent.parent)
