@@ -32,8 +32,7 @@ HELP = """Fault-tolerant pretraining on Slurm with torchft and torchtitan.
 
 \b
 launcher lighthouse up --detach
-sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh \\
-  --micro-batches-per-group auto --batch-schedule elastic
+sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh
 launcher monitor
 """
 
