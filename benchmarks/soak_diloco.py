@@ -30,9 +30,10 @@ KINDS = (
 )
 #: Without periodic checkpoints, only the saves of groups that leave can preserve the progress.
 FLAGS = f"--fault_tolerance.sync_steps={SYNC_STEPS} --checkpoint.enable --checkpoint.interval=100000"
+SOAK_SETTINGS = soak.run_settings(soak.GROUPS, soak.RANKS)
 SETTINGS = {
-    **soak.SETTINGS,
-    "TFT_EXTRA_ARGS": f"{soak.SETTINGS['TFT_EXTRA_ARGS']} {FLAGS}",
+    **SOAK_SETTINGS,
+    "TFT_EXTRA_ARGS": f"{SOAK_SETTINGS['TFT_EXTRA_ARGS']} {FLAGS}",
     "TFT_METHOD": "diloco",
     "TFT_MIN_STEP_SECONDS": str(soak.FAST_STEP_SECONDS),
     "TFT_TIME_LIMIT_NOTICE": str(NOTICE_SECONDS),
@@ -47,10 +48,10 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=2 * len(KINDS))
     parser.add_argument("--seed", type=int, default=1, help="random seed for the failure schedule")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
-    parser.set_defaults(kinds=KINDS, every=1.5, patience=2.0)
+    parser.set_defaults(kinds=KINDS, groups=soak.GROUPS, every=1.5, patience=2.0)
     options = parser.parse_args()
 
-    with Arena(nodes=soak.NODES, network=True) as arena, arena.lighthouse():
+    with Arena(nodes=soak.GROUPS + soak.SPARE_NODES, network=True) as arena, arena.lighthouse():
         soak.prepare_arena(arena)
         with arena.run(soak.GROUPS, SETTINGS) as run:
             data = soak.inject_failures(arena, run, soak.schedule(options), options)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
+from benchmarks.support.results import format_table
 from benchmarks.support.scaled_run import (
     HANG,
     KILL,
     KILL_OVER_TCP,
     LOGIN_NODE_LOSS,
     LONG_ABSENCE,
+    LONG_STALL,
     NODE_DOWN,
     POWER_LOSS,
     SAVE,
@@ -29,7 +31,7 @@ FAILURE_SHARES = {
     NODE_DOWN.name: ASSUMED.broken / 2,
     POWER_LOSS.name: ASSUMED.broken / 2,
 }
-COLUMNS = KILL, HANG, NODE_DOWN, POWER_LOSS, STALL, SAVE, LONG_ABSENCE, LOGIN_NODE_LOSS, KILL_OVER_TCP
+COLUMNS = KILL, HANG, NODE_DOWN, POWER_LOSS, STALL, LONG_STALL, SAVE, LONG_ABSENCE, LOGIN_NODE_LOSS, KILL_OVER_TCP
 
 
 def losses(records: Sequence[Record], system: str, event: str) -> list[float]:
@@ -43,11 +45,6 @@ def format_losses(values: Sequence[float]) -> str:
         return ""
     low, median, high = (f"{value:z.0f}" for value in (min(values), statistics.median(values), max(values)))
     return f"{median} s" if low == high else f"{median} s ({low} to {high})"
-
-
-def format_table(rows: Sequence[Sequence[str]]) -> str:
-    header, *body = (f"| {' | '.join(row)} |" for row in rows)
-    return "\n".join([header, "|---" * len(rows[0]) + "|", *body])
 
 
 def measured_events(records: Sequence[Record]) -> list[Event]:

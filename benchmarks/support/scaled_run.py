@@ -22,7 +22,9 @@ from tests.support.waiting import eventually
 SPARE_NODES = 2
 #: Slurm's ``SlurmdTimeout``.
 NODE_TIMEOUT_SECONDS = 30
+#: The baselines' timeouts outlast the first stall, but not the second.
 STALL_SECONDS = 10
+LONG_STALL_SECONDS = 30
 #: The cost model assumes that a new job needs this long for its first step.
 ABSENCE_MINUTES = 5
 REBOOT_MINUTES = 2
@@ -32,6 +34,8 @@ TIMED_STEPS = 5
 UNTIMED_STEPS = 3
 #: A system has recovered once all ranks have trained this many full steps in a row.
 RECOVERED_STEPS = 2
+#: An ordinary step takes at most this multiple of the median step.
+ORDINARY_STEP_FACTOR = 1.1
 RECOVERY_TIMEOUT_SECONDS = 600
 
 
@@ -95,6 +99,7 @@ LOGIN_NODE_LOSS = Event(f"Login node down for {REBOOT_MINUTES} min", _reboot_log
 KILL_OVER_TCP = KILL._replace(name="Rank killed, TCP only")
 POWER_LOSS = Event("Power loss", lambda run, victim: run.cluster.power_off(victim.host))
 STALL = Event(f"Stall of {STALL_SECONDS} s", _stall(STALL_SECONDS), is_fatal=False, is_harmless=True)
+LONG_STALL = Event(f"Stall of {LONG_STALL_SECONDS} s", _stall(LONG_STALL_SECONDS), is_fatal=False)
 SAVE = Event("Save", lambda run, victim: run.request_save(), is_fatal=False, is_harmless=True)
 
 
@@ -117,7 +122,7 @@ class ScaledRun:
             cluster.put("requests/tcp-only")
         system.start_services(cluster, network)
         if system.submit:
-            system.submit(cluster)
+            system.submit(cluster, network)
         if system.heals_in_first_step:  # Healing all groups from one would exceed the timeout on a throttled link.
             self.wait_for_full_steps(1, after=0.0)
         self._throttle_links()
@@ -147,6 +152,20 @@ class ScaledRun:
 
         steps: list[Step] = eventually(recovered_steps, RECOVERY_TIMEOUT_SECONDS, f"{self.system.name} trains", 0.2)
         return steps
+
+    def wait_for_ordinary_step(self) -> None:
+        """Wait until no Epilog is running and a step has taken its usual time, so that an event starts afresh."""
+
+        def is_ordinary() -> bool:
+            previous, latest = self.steps()[-2:]
+            has_usual_time = latest.t - previous.t < ORDINARY_STEP_FACTOR * statistics.median(self.step_seconds)
+            return has_usual_time and is_full(latest) and "COMPLETING" not in self.cluster.queue("%T")
+
+        deadline = time.monotonic() + RECOVERY_TIMEOUT_SECONDS
+        while not is_ordinary():
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the steps of {self.system.name} stay slow")
+            self.wait_for_full_steps(1, after=time.time())
 
     def lost_seconds(self, steps: Sequence[Step]) -> float:
         """Return the time that ``steps`` lost against this system's own failure-free steps."""
@@ -179,9 +198,10 @@ class ScaledRun:
         time.sleep(max(0.0, before.t + phase * statistics.median(self.step_seconds) - time.time()))
         victim = self.inject(event)
         steps = self.wait_for_full_steps(RECOVERED_STEPS, time.time(), victim if event.is_fatal else None)
-        if event.is_harmless and steps[-1].processes != before.processes:
+        has_restarted = steps[-1].processes != before.processes
+        if event.is_harmless and has_restarted:
             raise RuntimeError(f"{self.system.name} restarted a rank after the harmless event {event.name!r}")
-        repeated_steps = before.number - self._saved_step if event.is_fatal and self.system.rolls_back else 0
+        repeated_steps = before.number - self._saved_step if has_restarted and self.system.rolls_back else 0
         lost = self.lost_seconds([step for step in steps if step.t >= before.t])
         return round(lost - repeated_steps * statistics.median(self.step_seconds), 1)
 
