@@ -183,9 +183,11 @@ def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Eve
 
 
 def _suspension_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield an event for each lost group that Slurm newly suspended."""
-    suspended = [job for job in status.jobs if job.state == "SUSPENDED" and job.task is not None]
-    for job in suspended:
+    """Yield an event for each newly suspended group, which may leave the quorum only after it has resumed."""
+    for job in status.jobs:
+        if job.state != "SUSPENDED" or job.task not in state.groups:
+            continue
         incident = state.unresolved_incident(job.task)
-        if incident is not None and incident.cause is not Cause.PREEMPTED:
+        evidence = incident.evidence if incident else state.groups[job.task].latest_attempt.evidence
+        if not any(item.is_suspension for item in evidence):
             yield SuspendedEvent(t=status.queried_at, replica=job.task)

@@ -24,7 +24,7 @@ from launcher.monitor.status_poller import StatusPoller
 from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
-from tests.support.events import add_quorum, array_task, slurm_nodes, squeue_line, training_state
+from tests.support.events import add_commits, add_quorum, array_task, slurm_nodes, squeue_line, training_state
 from tests.support.fake_commands import FakeRun
 
 
@@ -168,14 +168,24 @@ def test_pending_slurm_task_produces_queued_event_only_if_its_group_ran_before()
     assert [(event.kind, event.replica) for event in events_from_status(state, status)] == [("queued", 1)]
 
 
+def test_harmless_suspension_does_not_explain_a_later_loss():
+    state = training_state()
+    (event,) = events_from_status(state, ClusterStatus(queried_at=112.0, jobs=[array_task(1, "SUSPENDED")]))
+    apply_event(state, event)
+    add_commits(state, 125.0, 20, 0, 1)
+    add_quorum(state, 126.0, 0, step=21)
+    assert state.incidents[0].why == "unknown"
+
+
 def test_group_suspended_by_slurm_is_reported_as_preempted_only_after_it_leaves_quorum() -> None:
     state = training_state()
     status = ClusterStatus(queried_at=112.0, jobs=[array_task(0, "RUNNING"), array_task(1, "SUSPENDED")])
-    assert list(events_from_status(state, status)) == [], "the group is still in the quorum"
-    add_quorum(state, 113.0, 0, step=20)
     (event,) = events_from_status(state, status)
     assert event.replica == 1
     apply_event(state, event)
+    assert not state.incidents, "the group is still in the quorum"
+    assert list(events_from_status(state, status)) == []
+    add_quorum(state, 150.0, 0, step=20)
     assert state.incidents[0].why == "preempted"
     assert state.incidents[0].first_symptom_at == state.incidents[0].last_commit < 112.0
     assert list(events_from_status(state, status)) == []
