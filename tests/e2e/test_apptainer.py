@@ -19,6 +19,7 @@ from tests.support.privileges import (
 )
 from tests.support.slurm_training import start_run
 from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
+from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
 
 #: The directory in which `make test-all` installs Apptainer.
@@ -102,6 +103,9 @@ def test_replica_groups_train_and_recover_in_apptainer_image(
         assert Path(f"/proc/{live_run.rank(1).pid}/root/opt/own/of_image.py").exists()
         crash = live_run.recover_from(lambda: live_run.rank(1).kill())
         assert "was killed by SIGKILL" in crash.why
+
+        sandbox.slurm().request_cancellation(f"{live_run.run.array_job_id}_0")  # As a coordinator's `cancel` does.
+        eventually(lambda: live_run.state.cancelled, 60, "the signal reaches the launcher in the image")
 
 
 def test_job_script_selects_image_python_if_it_has_torchft_then_host_venv_and_otherwise_fails(

@@ -14,6 +14,7 @@ import pytest
 
 from launcher.lighthouse import LighthouseDir
 from launcher.tools.sandbox import Sandbox
+from tests.support.advice import commands_in, wait_for_line
 from tests.support.paths import REPOSITORY
 from tests.support.processes import kill_uploaders
 from tests.support.s3_server import BUCKET_NAME, Bucket
@@ -220,6 +221,12 @@ def test_torchft_command_is_rejected_after_its_python_file_is_edited(clone: Work
         psutil.Process(int(pids.read_text().split()[0])).kill()
         terminal.wait_for_output("train.py. Undo the change")
         assert len(pids.read_text().split()) == 2
+
+        (advice,) = commands_in(wait_for_line("train.py. Undo the change", terminal.run().path, "*.err"))
+        shell.sh("bash", "-ec", advice, timeout=330)
+        terminal.wait_for_exit(60)
+        terminal = Terminal(shell, tmp_path / "second", "--replicas=2", "--", sys.executable, "train.py")
+        eventually(lambda: len(pids.read_text().split()) == 4, 90, "both groups start with the edit")
     finally:
         shell.launcher("cancel", "--now", terminal.run().name)
         terminal.wait_for_exit(60)

@@ -13,6 +13,7 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.monitor.watcher import load_run_state
 from launcher.tools.sandbox import Sandbox
+from tests.support.advice import commands_in, wait_for_line
 from tests.support.slurm_training import JOB_SCRIPT, start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
@@ -64,6 +65,15 @@ def test_run_saves_before_its_reservation_ends_and_new_run_resumes_from_moved_ch
     step, checkpoint = list_checkpoints(run.checkpoints)[-1]
     assert step == load_run_state(run).step
     assert "the end of reservation team" in shell.launcher("monitor", run.name, "--once", "--json", code=3)
+
+    (advice,) = commands_in(wait_for_line("continue with", run.path, "*.events.jsonl"))
+    shell.sh("bash", "-ec", advice, timeout=180)
+    resumed = shell.outputs.runs()[-1]
+    try:
+        eventually(lambda: load_run_state(resumed).step > step, 120, "the resumed run trains", interval=2)
+        assert resumed.manifest().initial_step == step
+    finally:
+        shell.launcher("cancel", "--now", resumed.name)
 
     archived = checkpoint.rename(shell.root / "archived")
     shutil.rmtree(run.path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,6 +14,7 @@ from launcher.common.events.event_types import WeightsEvent
 from launcher.common.events.launcher_log import read_recent_events
 from launcher.replica_group.attempt_progress import highest_trained_step
 from launcher.run.directory import RunDir
+from tests.support.advice import commands_in, wait_for_line
 from tests.support.data_files import write_tokens
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually
@@ -91,6 +93,13 @@ def test_groups_save_last_step_and_stop_when_one_of_many_token_files_changes(sta
     assert terminal.wait_for_exit(120) != 0
     assert f"{tmp_path}/data/0.bin has changed" in terminal.text
     assert [*dict(list_checkpoints(run.checkpoints))] == [max(trained_steps(run, 0), trained_steps(run, 1))]
+
+    write_tokens(tmp_path / "data" / "0", range(32))
+    (advice,) = commands_in(wait_for_line("Restore it, then", run.path, "*.err"))
+    step, _ = list_checkpoints(run.checkpoints)[-1]
+    resumed = start(module, *shlex.split(advice.removeprefix("launcher submit")), "--").run()
+    eventually(lambda: trained_steps(resumed, 0) > step, 120, "the resumed run trains")
+    assert resumed.manifest().initial_step == step
 
 
 #: Only the second rank of group 1 cannot read while the file ``OUTAGE`` exists.

@@ -19,9 +19,11 @@ TIME_LIMIT = "8:00:00"
 STATUS = """
 import runpy
 from launcher.monitor.diagnosis import batch_cost
+from launcher.monitor.display import follow
 from launcher.monitor.state import upload_progress
 
 batch_cost.LONG_ABSENCE_SECONDS = upload_progress.OVERDUE_SECONDS = upload_progress.UPLOADER_TIMEOUT_SECONDS = 0
+follow.MANIFEST_GRACE_SECONDS = 0
 runpy.run_module("launcher", run_name="__main__")
 """
 
@@ -70,9 +72,11 @@ class AdvisedUser:
         batch = Batch.from_plan(state.manifest).resized(state.batch_schedule.size(state.step))
         return batch.speed(len(state.members))
 
+    def status(self, arguments):
+        return self.cluster.run(f"python -c {shlex.quote(STATUS)} status {arguments}", code=None)
+
     def message(self, kind):
-        command = f"python -c {shlex.quote(STATUS)} status --json outputs/torchft/{self.run.path.name} 2>/dev/null"
-        findings = json.loads(self.cluster.run(command, code=None))["findings"]
+        findings = json.loads(self.status(f"--json outputs/torchft/{self.run.path.name} 2>/dev/null"))["findings"]
         return next((finding["message"] for finding in findings if finding["kind"] == kind), "")
 
     def wait_for(self, kind):

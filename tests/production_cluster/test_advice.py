@@ -13,7 +13,7 @@ from launcher.monitor.watcher import load_run_state
 from launcher.run.directory import RunDir
 from tests.production_cluster.advised_user import AdvisedUser
 from tests.production_cluster.cluster import count_lines
-from tests.support.advice import commands_in
+from tests.support.advice import commands_in, line_with
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -172,11 +172,6 @@ def test_failing_ended_and_moved_run(start_cluster):
     step, _ = list_checkpoints(user.run.checkpoints)[-1]  # The link's target exists only inside the cluster.
     eventually(lambda: list_checkpoints(user.run.checkpoints)[-1][0] > step + 2, 60, "more checkpoints")
     assert count_lines('"kind":"launch"', user.run.path / original.events(0).name) == 1
-
-
-def line_with(text, output):
-    (line,) = [line for line in output.splitlines() if text in line]
-    return line
 
 
 def test_warnings_of_lighthouse_and_resume_commands(start_cluster):

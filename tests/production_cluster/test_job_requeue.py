@@ -7,6 +7,7 @@ import time
 import pytest
 
 from tests.production_cluster.cluster import StartCluster, count_lines, needs_cgroups
+from tests.support.advice import commands_in, line_with, wait_for_line
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.release
@@ -14,6 +15,7 @@ HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=j
 #: Crashes on worker-0 and runs elsewhere.
 COMMAND = "sh -c 'echo started on $(hostname); [ $(hostname) != worker-0 ] || kill -9 $$; sleep 1000'"
 #: A node check that fails on worker-0.
+HOARD_ONCE = "import os\nif not os.path.exists('killed'):\n  open('killed', 'w')\n  [b'x' * 2**27 for _ in range(64)]\n"
 NODE_CHECK = '[ "$(hostname)" != worker-0 ]'
 
 
@@ -95,17 +97,29 @@ def test_monitor_act_releases_job_held_after_failed_prolog(start_cluster: StartC
     log = cluster.home / "job.log"
     eventually(lambda: "held" in cluster.job(job, "%r"), 120, "the hold")
     assert count_lines(f"scontrol release {job}.*monitor --act tft-{job}", log) == 1
-    cluster.run(f"cd; launcher monitor --act tft-{job} >monitor.log 2>&1 </dev/null &")
+    _, start_guardian = commands_in(line_with("scontrol release", log.read_text()))
+    cluster.run(f"cd; {start_guardian} >monitor.log 2>&1 </dev/null &")
     eventually(lambda: count_lines("started on worker-2", log), 120, "the start on worker-2")
 
 
 @needs_cgroups
 def test_afterok_job_starts_after_a_run_that_survived_an_oom_kill(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1, accounting=False, memory_mb=1000)
-    hoard = "import os\nif not os.path.exists('killed'):\n  open('killed', 'w')\n  [b'x' * 2**27 for _ in range(64)]\n"
-    cluster.put("once.py", f"{hoard}print(file=open('finished', 'a'))\n")
+    cluster.put("once.py", f"{HOARD_ONCE}print(file=open('finished', 'a'))\n")
     cluster.run("cd; launcher submit -- python once.py")
     dependent = cluster.sbatch("#!/bin/bash\ntrue\n", "--dependency=afterok:1")
     cluster.wait_for_state(dependent, "COMPLETED", 240)
     assert count_lines("the node ran out of memory", *cluster.home.glob("outputs/torchft/tft-1/*.err"))
     assert (cluster.home / "finished").read_text() == "\n"
+
+
+@needs_cgroups
+def test_advice_starts_the_afterok_job_of_a_job_script_that_survived_an_oom_kill(start_cluster):
+    cluster = start_cluster(nodes=1, accounting=False, memory_mb=1000)
+    cluster.put("once.py", HOARD_ONCE)
+    job = cluster.sbatch(f"{HEADER}launcher run python once.py\n")
+    dependent = cluster.sbatch("#!/bin/bash\ntrue\n", f"--dependency=afterok:{job}")
+    (command,) = commands_in(wait_for_line("Dependency=afterany", cluster.home, "job.log"))
+    cluster.wait_for_state(job, "OUT_OF_MEMORY")
+    cluster.run(command.replace("=ID", f"={dependent}"))
+    cluster.wait_for_state(dependent, "COMPLETED")
