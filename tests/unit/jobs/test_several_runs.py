@@ -177,6 +177,13 @@ def test_teammate_gets_the_owners_status_without_reading_logs(launcher, run, gua
     assert launcher("list") == table
 
 
+def test_status_shows_the_published_verdict_of_another_active_run(launcher, tmp_path, guardian, monkeypatch):
+    latest = Outputs(tmp_path).run_for_array(51)
+    latest.create(MANIFEST)
+    monkeypatch.setattr(runs, "own_queued_runs", lambda *_: [latest])
+    assert "also active: tft-50 STARTING (" in launcher("status")
+
+
 def test_teammate_learns_who_can_cancel_a_hidden_run(launcher, run, guardian, become_teammate):
     become_teammate()
     assert "only from alice, account coordinators and operators" in launcher("cancel", "50")
