@@ -25,7 +25,7 @@ REPOSITORY = Path(__file__).parent.parent
 RESULTS = REPOSITORY / "benchmarks" / "results"
 #: The width and heights in pixels. Each screenshot ends below the loss chart.
 WIDTH = 1100
-REPORT_HEIGHT = 1473
+REPORT_HEIGHT = 1560
 TIMELINE_HEIGHT = 700
 #: The headings of the sections that the README shows.
 TIMELINE_SECTIONS = ("Replica groups", "Loss by step")
