@@ -24,7 +24,15 @@ from launcher.monitor.status_poller import StatusPoller
 from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
-from tests.support.events import add_commits, add_quorum, array_task, slurm_nodes, squeue_line, training_state
+from tests.support.events import (
+    add_commits,
+    add_event,
+    add_quorum,
+    array_task,
+    slurm_nodes,
+    squeue_line,
+    training_state,
+)
 from tests.support.fake_commands import FakeRun
 
 
@@ -189,3 +197,13 @@ def test_group_suspended_by_slurm_is_reported_as_preempted_only_after_it_leaves_
     assert state.incidents[0].why == "preempted"
     assert state.incidents[0].first_symptom_at == state.incidents[0].last_commit < 112.0
     assert list(events_from_status(state, status)) == []
+
+
+@pytest.mark.parametrize(("drill_time", "is_drill"), [(112.9, True), (113.1, False)])
+def test_drill_that_is_read_after_slurm_reported_its_loss_still_explains_it(drill_time, is_drill):
+    state = training_state()
+    for event in events_from_status(state, ClusterStatus(113.0, jobs=[array_task(1, "PENDING", "BeginTime")])):
+        apply_event(state, event)
+    add_event(state, drill_time, "drill", 1, does="take its node down", loses=True)
+    assert state.incidents[0].is_drill is is_drill
+    assert (1 in state.pending_drills) is not is_drill
