@@ -1,6 +1,6 @@
 """Run the published timing benchmarks in sequence: ``python -m benchmarks "2 cores, Debian 12"``.
 
-The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for about four hours.
+The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for about three hours.
 """
 
 import argparse

@@ -57,7 +57,7 @@ class Assumptions:
     start: float = assume(5, "time from the start of a new job to its first step")
     again: float = assume(1, "time from a restart on the same nodes to the first step")
     # The goodput benchmark's loss per failure, less the missing group's work, which the model counts separately.
-    pause: float = assume(0.14, "total pause of the surviving replica groups when a group is lost and rejoins")
+    pause: float = assume(0.13, "total pause of the surviving replica groups when a group is lost and rejoins")
     # On average, half of this interval is recomputed after a failure.
     checkpoints: float = assume(30, "checkpoint interval")
     save: float = assume(5, "seconds for which a checkpoint stops training; used only to tune the interval")
@@ -68,7 +68,7 @@ class Assumptions:
     ethernet: float = assume(ETHERNET_NODE_BANDWIDTH / 1e9, "Ethernet bandwidth per node in GB/s")
     hidden: float = assume(0.91, "maximum seconds of gradient exchange that overlap with the backward pass")
     # Like `pause`, this comes from the goodput benchmark. The first node's heartbeats hide a power loss of the others.
-    multinode: float = assume(0.1, "additional pause if the lost replica group has several nodes")
+    multinode: float = assume(0.05, "additional pause if the lost replica group has several nodes")
 
     @property
     def detection(self) -> float:
