@@ -79,9 +79,9 @@ def disk_space_warnings(config: JobConfig, settings: Settings, parameters: int, 
         free = shutil.disk_usage(next(folder for folder in (runs, *runs.parents) if folder.exists())).free
         if free < needed:
             yield (
-                f"warning: the checkpoints will not fit: they need up to {_format_bytes(needed)} (calculated), but "
-                f"{settings.outputs} has {_format_bytes(free)} free. Free some space, keep fewer checkpoints, or "
-                "export TFT_OUTPUTS to use another disk"
+                f"warning: the checkpoints will not fit: they need up to {_format_bytes(needed)} (calculated) for "
+                f"the scheduled saves alone, but {settings.outputs} has {_format_bytes(free)} free. Free some space, "
+                "keep fewer checkpoints, or export TFT_OUTPUTS to use another disk"
             )
 
 

@@ -94,7 +94,7 @@ def test_model_check_reports_vocabulary_size(check_on_8_ranks: Callable[..., Any
             ("--model.converters=float8",),
             "converter 'float8' in model.converters; choose from quantize.grouped_mm.float8, ",
         ),
-        (("--optimizer.name=Muon",), "Muon"),
+        (("--optimizer.name=Muon",), "Muon not added. Set optimizer.name to Adam or AdamW"),
         (("--experimental.custom_import=nonsense",), "No module named 'nonsense'"),
         (("--activation_checkpoint.mode=memory_budget",), "requires model to be compiled"),
         ((TENSOR, "--parallelism.enable_async_tensor_parallel"), "--compile.enable"),
