@@ -31,8 +31,10 @@ from launcher.node.hangs.rank_stacks import (
     record_profile,
     temporary_socket_dir,
     unresponsive_reason,
+    wait_for_stack_dump,
 )
 from launcher.train.runtime.debug_server import BACKGROUND_GROUP_DESC
+from tests.support.fake_sleep import replace_sleep
 
 FLIGHT_RECORDER_JSON = """{"pg_config": {"": {"ranks": "[]"}}, "entries": [
   {"process_group": ["0", "default_pg"], "collective_seq_id": 7, "profiling_name": "gloo:all_reduce", "is_p2p": false,
@@ -281,3 +283,15 @@ def test_inspect_ranks_reads_recorder_of_rewritten_nccl_backend_and_repeats_no_g
 
     expected = [("0 over NCCL", "all_gather 812")] * has_recorder + [("0", "all_reduce 7")]
     assert [(call.group, str(call)) for call in rank.calls] == expected
+
+
+def test_stack_dump_is_awaited_through_pauses_of_a_slow_file_system(tmp_path, monkeypatch):
+    earlier = 'Current thread 0x1 (most recent call first):\n  File "old.py", line 1 in old\n'
+    other = 'Thread 0x2 (most recent call first):\n  File "other.py", line 2 in run\n\n'
+    parts = [other, "Current thread 0x1 (most recent call first):\n", '  File "a.py", line 3 in m', "ain\n"]
+    writes = iter(text for part in parts for text in (part, ""))
+    file = tmp_path / "0.stacks"
+    file.write_text(earlier)
+    replace_sleep(monkeypatch, lambda _: file.write_text(file.read_text() + next(writes)))
+
+    assert wait_for_stack_dump(file, len(earlier)) == "".join(parts)
