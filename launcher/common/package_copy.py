@@ -167,6 +167,10 @@ def repair_running_copy() -> None:
 
     The clone cannot supply these files, because it may have been updated.
     """
-    if RUNNING_COPY and _running_files:
+    if not RUNNING_COPY or not _running_files:
+        return
+    # This precedes every restart, and listing the directories is much faster than reading all files.
+    present = {Path(folder, name) for folder, _, names in os.walk(RUNNING_COPY) for name in names}
+    if any(RUNNING_COPY / name not in present for name in _running_files):
         with contextlib.suppress(OSError):  # The process that needs a missing file reports it.
             write_copy(RUNNING_COPY, _running_files)
