@@ -18,7 +18,7 @@ startup.configure_interpreter()
 from typing import TYPE_CHECKING, Any  # noqa: E402
 
 __all__ = ["find", "submit"]
-__version__ = "1.11.0"  # The package metadata also reads the version from here.
+__version__ = "1.12.0"  # The package metadata also reads the version from here.
 
 if TYPE_CHECKING:
     from launcher.jobs.api import find, submit
