@@ -33,7 +33,7 @@ from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memor
 from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
-from launcher.train.extras.gpu_workloads.workload_types import SpeedResult, StepResult, StressResult
+from launcher.train.extras.gpu_workloads.workload_types import LossAndNorm, SpeedResult, StressResult
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -355,8 +355,8 @@ def test_gpu_check_advises_summing_in_rank_order_only_if_that_makes_results_inde
 
 
 def test_gpu_check_treats_loss_and_gradient_norm_within_one_percent_as_matching() -> None:
-    assert model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.05, 0.995)])
-    assert not model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.0, 1.1)])
+    assert model_checks.steps_match([LossAndNorm(8.0, 1.0)], [LossAndNorm(8.05, 0.995)])
+    assert not model_checks.steps_match([LossAndNorm(8.0, 1.0)], [LossAndNorm(8.0, 1.1)])
 
 
 def test_gpu_check_counts_processes_per_gpu_and_zero_if_nvml_cannot_list_them(monkeypatch: pytest.MonkeyPatch) -> None:

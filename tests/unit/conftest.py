@@ -21,7 +21,7 @@ from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.replica_group.join import join_run
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
-from launcher.task import create_run
+from launcher.task import check_and_create_run
 from tests.support.data_files import write_tokens
 from tests.support.fake_commands import FakeRun
 from tests.support.nvml import Nvml
@@ -109,7 +109,7 @@ def env(hostile_dir: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch)
 def join_task(fake_run: FakeRun) -> Callable[..., TaskContext]:
     fake_run.on("squeue")
     fake_run.on("scontrol", "show", "job", out="JobId=51 TimeLimit=UNLIMITED")
-    return lambda env, *script: join_run(env, Slurm(fake_run), create_run, script)
+    return lambda env, *script: join_run(env, Slurm(fake_run), check_and_create_run, script)
 
 
 @pytest.fixture

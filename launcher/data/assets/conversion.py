@@ -55,7 +55,7 @@ class Converter:
     tokenizer: Path
     reading: ReadOptions
     positions: Path
-    """The folder from which `Progress` reads."""
+    """The folder from which `ImportProgress` reads."""
 
     def convert(self, name: str, path: Path, source: SourceRecord, folder: Path) -> Conversion:
         """Tokenize ``path`` into ``folder``. An empty or unusable input produces no index.

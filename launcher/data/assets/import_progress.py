@@ -51,7 +51,7 @@ class Estimate(NamedTuple):
         return f"{done}, about {timedelta(seconds=self.seconds_left)} left" if self.seconds_left else done
 
 
-class Progress:
+class ImportProgress:
     """Combines the finished inputs with the workers' positions in the others."""
 
     def __init__(self, sizes: Mapping[str, int], positions: Path) -> None:

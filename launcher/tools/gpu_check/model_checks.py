@@ -20,7 +20,7 @@ from launcher.tools.gpu_check.check_context import (
     Problem,
 )
 from launcher.tools.gpu_check.rank_pool import RankError, call_in_ranks
-from launcher.train.extras.gpu_workloads.workload_types import GradientResult, StepResult
+from launcher.train.extras.gpu_workloads.workload_types import GradientResult, LossAndNorm
 
 DEBUG_CONFIG_FLAG = f"--job.config_file={DEBUG_CONFIG}"
 
@@ -174,7 +174,7 @@ def check_parallel(context: CheckContext) -> Iterator[str]:
     """
     machine = context.machine
     ranks = machine.ranks if machine.is_exclusive else max(2, machine.ranks)  # Otherwise, ranks may share a GPU.
-    baselines: dict[bool, list[StepResult]] = {}
+    baselines: dict[bool, list[LossAndNorm]] = {}
     with tempfile.TemporaryDirectory() as folder:
         for name, flags in LAYOUTS.items():
             needed = 2 * 2 ** len(flags)  # FSDP needs two ranks in addition.
@@ -206,7 +206,7 @@ def check_parallel(context: CheckContext) -> Iterator[str]:
 
 def _train_layout(
     context: CheckContext, ranks: int, initial_weights: Path, has_experts: bool, layout_flags: Sequence[str]
-) -> list[StepResult]:
+) -> list[LossAndNorm]:
     """Train a small model in one job with ``2 * ranks`` ranks."""
     flags = context.trainer_flags(DEBUG_MODEL, ranks)
     if has_experts:  # Custom sizes apply only to llama3.
@@ -216,16 +216,16 @@ def _train_layout(
     return first[0]
 
 
-def _train_steps(flags: Sequence[str], initial_weights: Path) -> list[StepResult]:
+def _train_steps(flags: Sequence[str], initial_weights: Path) -> list[LossAndNorm]:
     from launcher.train.extras.gpu_workloads.model_steps import train_steps
 
     return train_steps(flags, COMPARED_STEPS, initial_weights)
 
 
-def steps_match(actual: Sequence[StepResult], expected: Sequence[StepResult]) -> bool:
+def steps_match(actual: Sequence[LossAndNorm], expected: Sequence[LossAndNorm]) -> bool:
     pairs = (pair for steps in zip(actual, expected, strict=True) for pair in zip(*steps, strict=True))
     return all(abs(value - reference) <= TOLERANCE * abs(reference) for value, reference in pairs)
 
 
-def _format_losses(steps: Sequence[StepResult]) -> str:
+def _format_losses(steps: Sequence[LossAndNorm]) -> str:
     return ", ".join(f"{step.loss:.4f}" for step in steps)

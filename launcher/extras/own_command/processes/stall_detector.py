@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable, Sequence
 
 from launcher.common.protocol.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.node.hangs.blamed_rank import RankSnapshot
-from launcher.node.hangs.blocking_ranks import POLL_INTERVAL_SECONDS, InspectRanks, Progress
+from launcher.node.hangs.blocking_ranks import POLL_INTERVAL_SECONDS, InspectRanks, LoggedProgress
 
 #: Minimum number of polls of the logs within the timeout, and of inspections without a change before it can expire.
 MIN_POLLS = 5
@@ -25,7 +25,9 @@ MIN_INSPECTIONS = 25
 class IdleTimer:
     """Measures how long the ranks have shown no activity."""
 
-    def __init__(self, inspect_ranks: InspectRanks, read_progress: Callable[[], Progress], interval: float) -> None:
+    def __init__(
+        self, inspect_ranks: InspectRanks, read_progress: Callable[[], LoggedProgress], interval: float
+    ) -> None:
         """Start the timer. ``interval`` is the time between two reads of the logs."""
         self.idle_seconds = 0.0
         self.idle_inspections = 0
@@ -72,7 +74,7 @@ class IdleTimer:
 
 def watch_for_stall(
     inspect_ranks: InspectRanks,
-    read_progress: Callable[[], Progress],
+    read_progress: Callable[[], LoggedProgress],
     timeout: float,
     report: Callable[[], None],
     over: threading.Event,

@@ -19,7 +19,7 @@ from launcher.common.system import wait_until
 from launcher.extras.own_command.processes import stall_detector
 from launcher.extras.own_command.processes.command_process import CommandProcess
 from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame
-from launcher.node.hangs.blocking_ranks import Progress
+from launcher.node.hangs.blocking_ranks import LoggedProgress
 from launcher.node.hangs.rank_stacks import bytes_written
 
 HUNG_RANK = RankSnapshot(
@@ -68,9 +68,9 @@ def watch(
     """Watch ranks for 5,000 s. They train until ``last_step``, and one then works silently until ``works_until``."""
     clock, result = FakeClock(5000.0, suspended), Watch()
 
-    def read_progress() -> Progress:
+    def read_progress() -> LoggedProgress:
         result.reads.append(clock.now)
-        return Progress(min(clock.now, last_step), min(clock.now, last_step) + skew)
+        return LoggedProgress(min(clock.now, last_step), min(clock.now, last_step) + skew)
 
     def inspect_ranks(with_stacks: bool) -> list[RankSnapshot]:
         result.inspections.append(clock.now)
@@ -112,7 +112,7 @@ def test_stall_detector_does_not_restart_if_step_completes_just_before_timeout()
     with mock.patch.object(stall_detector, "time", clock):
         assert not stall_detector.watch_for_stall(
             lambda with_stacks: [HUNG_RANK],
-            lambda: Progress(0, 10.0) if clock.now < 129.9 else Progress(1, 129.9),
+            lambda: LoggedProgress(0, 10.0) if clock.now < 129.9 else LoggedProgress(1, 129.9),
             120,
             pytest.fail,
             clock,
