@@ -1,10 +1,10 @@
-"""The meaning of each kind of finding, which determines the verdict and generates ``docs/reference/findings.md``."""
+"""Declare each kind of finding. The table determines the verdict and generates ``docs/reference/findings.md``."""
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 
 class Response(enum.Enum):
@@ -18,198 +18,284 @@ class Response(enum.Enum):
 
 
 class FindingKind(NamedTuple):
-    """The reference entry for one kind of finding."""
+    """The severity and the reference entry of one kind of finding."""
 
+    severity: Literal["critical", "warning"]
     meaning: str
     training: str
     """Whether training continues."""
     action: str
     response: Response = Response.OPTIONAL
+    critical_if: str = ""
+    """The condition under which the rule escalates a warning."""
 
 
 FINDING_KINDS: Mapping[str, FindingKind] = {
     "after_checkpoint_failed": FindingKind(
-        "An `--after-checkpoint` command failed", "Yes", "Read its log, and run it for that checkpoint yourself"
+        "warning",
+        "An `--after-checkpoint` command failed",
+        "Yes",
+        "Read its log, and run it for that checkpoint yourself",
     ),
-    "alerts_lost": FindingKind("The `--on-alert` command fails", "Yes", "Test the command with `launcher doctor`"),
+    "alerts_lost": FindingKind(
+        "warning", "The `--on-alert` command fails", "Yes", "Test the command with `launcher doctor`"
+    ),
     "bad_node": FindingKind(
-        "Replica groups were lost repeatedly on one node", "Yes", "Ask an administrator to drain the node"
+        "warning", "Replica groups were lost repeatedly on one node", "Yes", "Ask an administrator to drain the node"
     ),
     "checkpoint_failed": FindingKind(
-        "The latest checkpoint was not saved", "Yes", "Check the free space and your quota", Response.USER
+        "critical", "The latest checkpoint was not saved", "Yes", "Check the free space and your quota", Response.USER
     ),
     "checkpoint_incomplete": FindingKind(
-        "The ranks of your script exited during a save", "Yes", "Check that file before you use it"
+        "warning", "The ranks of your script exited during a save", "Yes", "Check that file before you use it"
     ),
     "checkpoint_missing": FindingKind(
-        "A `--keep-every` checkpoint was never saved", "Yes", "Resume from an earlier checkpoint if you need it"
+        "warning",
+        "A `--keep-every` checkpoint was never saved",
+        "Yes",
+        "Resume from an earlier checkpoint if you need it",
     ),
     "checkpoint_overdue": FindingKind(
-        "A checkpoint is two intervals overdue", "Yes", "Check the saving group's log and mounts", Response.USER
+        "critical",
+        "A checkpoint is two intervals overdue",
+        "Yes",
+        "Check the saving group's log and mounts",
+        Response.USER,
     ),
     "clock_differs": FindingKind(
-        "The given logs have different clocks, which the monitor corrected", "Yes", "Check the machines' time zones"
+        "warning",
+        "The given logs have different clocks, which the monitor corrected",
+        "Yes",
+        "Check the machines' time zones",
     ),
     "copies_late": FindingKind(
-        "Checkpoint uploads are overdue", "Yes", "Check the object storage, and run `launcher upload`"
+        "warning", "Checkpoint uploads are overdue", "Yes", "Check the object storage, and run `launcher upload`"
     ),
     "disk_full": FindingKind(
+        "critical",
         "The run's disk or quota is full",
         "Yes, without checkpoints and logs",
         "[Free some space](../guides/checkpoints.md#free-disk-space)",
         Response.USER,
     ),
     "ended_early": FindingKind(
+        "critical",
         "All tasks exited before the last step",
         "No",
         "Read `launcher logs`, fix the cause and submit the run again, with `--resume` for the trainer",
         Response.USER,
     ),
     "fixed_batch_slow": FindingKind(
+        "warning",
         "Replica groups have been missing for 30 minutes, and the batch divides unevenly among the others",
         "Yes, more slowly",
         "Resume with `--batch-schedule elastic`",
     ),
     "folder_moved": FindingKind(
+        "critical",
         "The directory of an active run was moved",
         "Until the next checkpoint or restart",
         "Move it back, or create a symlink at the old path",
         Response.USER,
     ),
-    "gpu_throttled": FindingKind("A GPU is throttled", "Yes, more slowly", "Vacate the node with `launcher move`"),
+    "gpu_throttled": FindingKind(
+        "warning", "A GPU is throttled", "Yes, more slowly", "Vacate the node with `launcher move`"
+    ),
     "gpu_xid": FindingKind(
+        "warning",
         "The GPU driver reported an error",
         "Yes, after a restart if necessary",
         "Report the node and the Xid to an administrator",
         Response.LAUNCHER,
+        critical_if="NVIDIA advises resetting the GPU or taking it out of service",
     ),
     "gpus_not_compared": FindingKind(
-        "The check for silent data corruption is off", "Yes", "Remove the cause that the message names"
+        "warning", "The check for silent data corruption is off", "Yes", "Remove the cause that the message names"
     ),
     "held_by_slurm": FindingKind(
-        "A task is held in Slurm", "Without that group", "Run `scontrol release`", Response.USER
+        "warning", "A task is held in Slurm", "Without that group", "Run `scontrol release`", Response.USER
     ),
     "hung_rank": FindingKind(
+        "critical",
         "One rank blocks its replica group",
         "After the group restarts",
         "Check the line of code that the message names",
         Response.LAUNCHER,
     ),
     "idle_gpus": FindingKind(
+        "warning",
         "The batch does not divide evenly among the replica groups",
         "Yes, more slowly",
         "Use a batch size that the message suggests",
     ),
     "lighthouse_lost": FindingKind(
+        "critical",
         "The lighthouse does not respond",
         "Until a replica group is lost",
         "Restart the lighthouse, unless a replica group takes over",
         Response.USER,
     ),
-    "log_silent": FindingKind("A given log contains no events", "Unknown", "Check that it is a replica group's log"),
+    "log_silent": FindingKind(
+        "warning", "A given log contains no events", "Unknown", "Check that it is a replica group's log"
+    ),
     "loss_jump": FindingKind(
+        "warning",
         "The loss is far above its best level",
         "Yes",
         "If it does not recover, roll back as the message shows",
         Response.USER_IF_CRITICAL,
+        critical_if="[the rise lasts](../guides/monitoring.md#a-rising-loss)",
     ),
     "loss_nan": FindingKind(
-        "The loss is not finite", "Yes, but uselessly", "Cancel, and resume from an earlier checkpoint", Response.USER
+        "critical",
+        "The loss is not finite",
+        "Yes, but uselessly",
+        "Cancel, and resume from an earlier checkpoint",
+        Response.USER,
     ),
-    "losses_unknown": FindingKind("The given logs contain no quorum membership", "Unknown", "Add `--lighthouse-log`"),
-    "many_epochs": FindingKind("A dataset has been read nine times or more", "Yes", "Resume with another data mix"),
+    "losses_unknown": FindingKind(
+        "warning", "The given logs contain no quorum membership", "Unknown", "Add `--lighthouse-log`"
+    ),
+    "many_epochs": FindingKind(
+        "warning", "A dataset has been read nine times or more", "Yes", "Resume with another data mix"
+    ),
     "monitor_blind": FindingKind(
+        "critical",
         "The monitor cannot read a log or query Slurm",
         "Unknown",
         "Run the command on a login node, and check the file permissions",
         Response.USER,
     ),
     "nccl_given_up": FindingKind(
+        "warning",
         "The replica groups fell back from NCCL to TCP",
         "Yes, more slowly",
         "Run `launcher doctor --deep --replicas 2`",
         Response.USER_IF_CRITICAL,
+        critical_if="the gradient exchange takes more than half of a step",
     ),
     "never_met": FindingKind(
-        "The replica groups of a script trained separate models", "It has finished", "Use torchft's `Manager`"
+        "warning",
+        "The replica groups of a script trained separate models",
+        "It has finished",
+        "Use torchft's `Manager`",
     ),
     "never_starts": FindingKind(
+        "warning",
         "Slurm cannot start a task, for now or permanently",
         "Without that group",
         "Change the limit, account or partition that the message names",
         Response.USER_IF_CRITICAL,
+        critical_if="the obstacle is permanent",
     ),
     "no_free_node": FindingKind(
+        "warning",
         "No node is available for a replica group",
         "Without that group",
         "Have the node that the message names resumed",
         Response.USER_IF_CRITICAL,
+        critical_if="no other node can run the group",
     ),
     "no_steps": FindingKind(
-        "Your command has stopped reporting steps", "Unknown", "Run `launcher stacks`", Response.USER
+        "warning", "Your command has stopped reporting steps", "Unknown", "Run `launcher stacks`", Response.USER
     ),
     "overlap_given_up": FindingKind(
-        "Gradients are exchanged after the backward pass", "Yes, more slowly", "Set `overlap: off` for the next run"
+        "warning",
+        "Gradients are exchanged after the backward pass",
+        "Yes, more slowly",
+        "Set `overlap: off` for the next run",
     ),
     "quorum_stalled": FindingKind(
-        "No replica group commits steps", "No", "Follow the message, or run `launcher stacks`", Response.USER
+        "critical",
+        "No replica group commits steps",
+        "No",
+        "Follow the message, or run `launcher stacks`",
+        Response.USER,
     ),
     "replica_missing": FindingKind(
-        "A replica group has no task in Slurm", "Without that group", "Run `launcher scale`", Response.USER
+        "critical", "A replica group has no task in Slurm", "Without that group", "Run `launcher scale`", Response.USER
     ),
     "replica_stalled": FindingKind(
+        "critical",
         "A hung replica group blocks the others",
         "After the group restarts",
         "Without a guardian, run `launcher monitor --act`",
         Response.GUARDIAN,
     ),
     "second_copy": FindingKind(
-        "A replica group is in the quorum twice", "Yes", "Power off the node on which it was lost", Response.USER
+        "critical",
+        "A replica group is in the quorum twice",
+        "Yes",
+        "Power off the node on which it was lost",
+        Response.USER,
     ),
     "slow_rank": FindingKind(
-        "One rank repeatedly delays its replica group", "Yes, more slowly", "Check that GPU and that line of code"
+        "warning",
+        "One rank repeatedly delays its replica group",
+        "Yes, more slowly",
+        "Check that GPU and that line of code",
     ),
     "slower": FindingKind(
-        "Steps or saves are slower than in the first hour", "Yes, more slowly", "Check what the message names"
+        "warning",
+        "Steps or saves are slower than in the first hour",
+        "Yes, more slowly",
+        "Check what the message names",
     ),
     "started_over": FindingKind(
+        "warning",
         "Your script did not resume from its latest checkpoint",
         "Yes, from another state",
         "Make the script load its checkpoint, or pass `--resume-args`",
     ),
     "step_fails": FindingKind(
+        "critical",
         "A replica group fails repeatedly without progress",
         "No",
         "Cancel the run, fix the error in `launcher logs`, and resume",
         Response.USER,
     ),
     "step_skipped": FindingKind(
-        "A step was skipped because its gradient is not finite", "Yes", "Inspect its data with `launcher text`"
+        "warning",
+        "A step was skipped because its gradient is not finite",
+        "Yes",
+        "Inspect its data with `launcher text`",
     ),
     "steps_unknown": FindingKind(
-        "No step of your command was detected", "Unknown", "Check that the hooks are active in its processes"
+        "warning", "No step of your command was detected", "Unknown", "Check that the hooks are active in its processes"
     ),
     "straggler": FindingKind(
-        "One replica group computes more slowly than the others", "Yes, more slowly", "Check or vacate its node"
+        "warning",
+        "One replica group computes more slowly than the others",
+        "Yes, more slowly",
+        "Check or vacate its node",
     ),
     "task_completing": FindingKind(
+        "warning",
         "The task of a lost group is stuck in COMPLETING",
         "Without that group",
         "Ask an administrator to check the node",
     ),
     "tokens_short": FindingKind(
-        "The run is more than 5% short of its planned tokens", "Yes", "Resume with the steps that the message names"
+        "warning",
+        "The run is more than 5% short of its planned tokens",
+        "Yes",
+        "Resume with the steps that the message names",
     ),
     "two_quorums": FindingKind(
+        "critical",
         "A replica group trains apart from the current quorum",
         "Yes, but one side's steps are discarded",
         "Check the network to the lighthouse",
         Response.LAUNCHER,
     ),
     "wandb_off": FindingKind(
-        "The run uses W&B, but its guardian sends no alerts there", "Yes", "Run `wandb login`, or follow the message"
+        "warning",
+        "The run uses W&B, but its guardian sends no alerts there",
+        "Yes",
+        "Run `wandb login`, or follow the message",
     ),
     "weights_differ": FindingKind(
+        "critical",
         "The replica groups have different weights",
         "Yes, but with a wrong result",
         "Cancel, and resume from an earlier checkpoint",

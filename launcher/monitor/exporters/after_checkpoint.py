@@ -16,7 +16,7 @@ from launcher.common.events import append_events
 from launcher.common.events.event_types import AfterCheckpointEvent
 from launcher.common.logs import ignore_errors
 from launcher.common.system import wait_until
-from launcher.monitor.diagnosis.finding import warning
+from launcher.monitor.diagnosis.finding import make_finding
 from launcher.monitor.exporters.alerts import send_alert
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
 from launcher.monitor.published_status import MAX_AGE_SECONDS, read_published_status
@@ -50,7 +50,7 @@ def _report_failure(run: RunDir, problem: str) -> None:
 
     wait_until(lambda: has_guardian_read_event() or not is_guardian_running(run), MAX_AGE_SECONDS, interval=0.5)
     if not has_guardian_read_event():
-        send_alert(run, warning(kind="after_checkpoint_failed", message=problem))
+        send_alert(run, make_finding("after_checkpoint_failed", message=problem))
 
 
 if __name__ == "__main__":

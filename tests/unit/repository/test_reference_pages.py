@@ -110,9 +110,13 @@ def test_settings_reference_matches_code() -> None:
 
 def test_findings_reference_matches_code() -> None:
     assert set(FINDING_KINDS) == set(SNAPSHOT_BY_FINDING)
-    lines = [format_row("Finding", "Meaning", "Training continues", "Response", "What to do"), "|---|---|---|---|---|"]
+    header = format_row("Finding", "Severity", "Meaning", "Training continues", "Response", "What to do")
+    lines = [header, "|---|---|---|---|---|---|"]
     for name, kind in FINDING_KINDS.items():
-        lines.append(format_row(f"`{name}`", kind.meaning, kind.training, kind.response.value, kind.action))
+        severity = f"`{kind.severity}`"
+        if kind.critical_if:
+            severity += f", or `critical` if {kind.critical_if}"
+        lines.append(format_row(f"`{name}`", severity, kind.meaning, kind.training, kind.response.value, kind.action))
     check_page("findings.md", lines)
 
 

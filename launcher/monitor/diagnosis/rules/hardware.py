@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from launcher.common.hardware.xids import CATALOG_URL, XidAdvice, xid_advice
 from launcher.monitor.diagnosis.exclusions import BAD_NODE_LOSS_THRESHOLD, losses_by_node
-from launcher.monitor.diagnosis.finding import Finding, critical, warning
+from launcher.monitor.diagnosis.finding import Finding, make_finding
 from launcher.monitor.state.snapshot import Snapshot
 
 
@@ -25,10 +25,10 @@ def check_gpu_errors(snapshot: Snapshot) -> Iterator[Finding]:
             advice = xid_advice(xid)
             if is_over or advice is XidAdvice.IGNORE:
                 continue
-            severity = critical if advice in (XidAdvice.LEAVE, XidAdvice.RESET) else warning
+            is_unusable = advice in (XidAdvice.LEAVE, XidAdvice.RESET)
             what = f"{host} GPU {index} Xid {xid}"
             text = f"GPU {index} of {host} reported Xid {xid}: {advice.value} ({CATALOG_URL})"
-            yield severity(kind="gpu_xid", replica=replica, what=what, message=text)
+            yield make_finding("gpu_xid", replica=replica, what=what, message=text, escalate=is_unusable)
 
 
 def check_bad_nodes(snapshot: Snapshot) -> Iterator[Finding]:
@@ -38,4 +38,4 @@ def check_bad_nodes(snapshot: Snapshot) -> Iterator[Finding]:
         if count >= BAD_NODE_LOSS_THRESHOLD and is_in_service:
             drain = f"`scontrol update NodeName={host} State=DRAIN Reason=repeated-failures`"
             text = f"replica groups were lost {count} times on {host}: as an administrator, drain it with {drain}"
-            yield warning(kind="bad_node", what=host, message=text)
+            yield make_finding("bad_node", what=host, message=text)
