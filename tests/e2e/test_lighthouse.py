@@ -332,7 +332,7 @@ def test_cancelling_the_task_that_hosts_the_lighthouse_allows_another_takeover(
     assert lighthouse_dir.takeover_terms() is not None
 
 
-@pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_signal_stops_foreground_lighthouse_and_only_ctrl_c_forbids_a_takeover(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir, stop_signal: int
 ) -> None:

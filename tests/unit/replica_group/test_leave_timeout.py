@@ -1,0 +1,53 @@
+"""How long the launcher lets ranks live after it has asked them to leave, on a virtual clock."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from launcher.common.events.event_types import CheckpointEvent
+from launcher.replica_group import attempt as attempt_module
+from launcher.replica_group.attempt import Attempt
+from launcher.replica_group.leave_requests import LeaveRequests
+from launcher.run.directory import Outputs
+from tests.support.runs import MANIFEST
+
+SAVED, FAILED = "", "Input/output error"
+
+
+@pytest.mark.parametrize(
+    ("saves", "disk_error", "hours"),
+    [
+        pytest.param([], None, 1, id="no save"),
+        pytest.param([SAVED, SAVED, FAILED], None, 25, id="a failure after successes"),
+        pytest.param([FAILED, SAVED], None, 1, id="a success after a failure"),
+        pytest.param([SAVED], "Disk quota exceeded", 25, id="a full disk blocks the event"),
+    ],
+)
+def test_cancelled_ranks_get_another_day_only_if_their_latest_save_fails(
+    tmp_path, monkeypatch, saves, disk_error, hours
+):
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, saves=True))
+    context = SimpleNamespace(run=run, manifest=run.manifest(), replica=1, nodes=["worker-1", "worker-2"])
+    requests = LeaveRequests(leave_slot=1, notice=0.0, query_end_time=lambda: None)
+    requests.run_is_cancelled = True
+    workload = SimpleNamespace(try_signal_leave=lambda attempt, seconds: True)
+    Attempt(context, 1, workload, requests).record_event(CheckpointEvent(step=100, problem=FAILED))
+    attempt = Attempt(context, 2, workload, requests)
+    for number, problem in enumerate(saves, 1):
+        attempt.record_event(CheckpointEvent(step=500 * number, problem=problem))
+    now = 0.0
+
+    def keep_running(seconds):
+        nonlocal now
+        now += 60
+
+    attempt.node_ranks = [SimpleNamespace(poll=keep_running)]
+    monkeypatch.setattr(attempt_module, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(attempt_module, "probe_disk_full", lambda folder: disk_error)
+
+    failure = attempt._supervise(SimpleNamespace(is_fenced=False, restart_requested=False))
+
+    assert failure.reason == "the ranks did not leave in time"
+    assert now // 3600 == hours
