@@ -78,6 +78,12 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "[Free some space](../guides/checkpoints.md#free-disk-space)",
         Response.USER,
     ),
+    "disk_nearly_full": FindingKind(
+        "warning",
+        "Saves succeed only by deleting an old checkpoint first",
+        "Yes",
+        "[Free some space](../guides/checkpoints.md#free-disk-space)",
+    ),
     "ended_early": FindingKind(
         "critical",
         "All tasks exited before the last step",
