@@ -12,7 +12,10 @@ from launcher.config.config_type import JobConfig
 def find_suspicious_values(config: JobConfig) -> Iterator[str]:
     folder, checkpoint = config.model.hf_assets_path, config.checkpoint
     if not (checkpoint.initial_load_path or checkpoint.initial_load_in_hf) and has_safetensors(folder):
-        yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"
+        yield (
+            f"warning: {folder} contains weights, but this run starts from random weights. To load them, add "
+            f"--from {folder}"
+        )
     if config.training.dtype == "bfloat16":
         yield (
             "warning: training.dtype bfloat16 keeps no float32 weights, so small updates are rounded away and many "
@@ -23,9 +26,9 @@ def find_suspicious_values(config: JobConfig) -> Iterator[str]:
         return
     yield from _learning_rate_warnings(config)
     if config.training.max_norm == math.inf:
-        yield "gradients are not clipped, because training.max_norm is not a positive, finite number"
+        yield "warning: gradients are not clipped, because training.max_norm is not a positive, finite number"
     if config.validation.enable and config.validation.freq > config.training.steps:
-        yield f"the run ends before its first validation: validation.freq is {config.validation.freq} steps"
+        yield f"warning: the run ends before its first validation: validation.freq is {config.validation.freq} steps"
 
 
 def _learning_rate_warnings(config: JobConfig) -> Iterator[str]:
@@ -33,15 +36,16 @@ def _learning_rate_warnings(config: JobConfig) -> Iterator[str]:
     rate, factor = config.optimizer.lr, schedule.min_lr_factor
     if 0 < factor <= rate:
         yield (
-            f"the learning rate decays to {factor * rate:.2g}, because lr_scheduler.min_lr_factor is a fraction of "
-            f"optimizer.lr. To end at {factor:g}, set it to {factor / rate:.2g}"
+            f"warning: the learning rate decays to {factor * rate:.2g}, because lr_scheduler.min_lr_factor is a "
+            f"fraction of optimizer.lr. To end at {factor:g}, set it to {factor / rate:.2g}"
         )
     steps = int(schedule.total_steps or config.training.steps)
     warmup = int(schedule.warmup_steps)
     if 2 * warmup > steps > 1:
         short_decay = f"for most of the run and decays for only {steps - warmup} steps"
+        duration = short_decay if warmup < steps else "until the last step and never decays"
         yield (
-            f"the learning rate warms up {short_decay if warmup < steps else 'until the last step and never decays'}: "
+            f"warning: the learning rate warms up {duration}: "
             f"lr_scheduler.warmup_steps is {warmup}, and the run has {steps} steps. A tenth of the run or less is "
             "typical"
         )
