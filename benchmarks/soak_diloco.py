@@ -9,7 +9,6 @@ serve as a reference. Requires root.
 from __future__ import annotations
 
 import argparse
-import sys
 from collections import Counter
 
 from benchmarks import soak
@@ -51,7 +50,9 @@ def main() -> None:
     parser.set_defaults(kinds=KINDS, groups=soak.GROUPS, every=1.5, patience=2.0)
     options = parser.parse_args()
 
-    with Arena(nodes=soak.GROUPS + soak.SPARE_NODES, network=True) as arena, arena.lighthouse():
+    logs = soak.announce_log_folder()
+    arena = Arena(nodes=soak.GROUPS + soak.SPARE_NODES, network=True, patience=options.patience, logs=logs)
+    with arena, arena.lighthouse():
         soak.prepare_arena(arena)
         with arena.run(soak.GROUPS, SETTINGS) as run:
             data = soak.inject_failures(arena, run, soak.schedule(options), options)
@@ -74,7 +75,7 @@ def main() -> None:
     ]
     print("\n".join(lines))
     keep("soak_diloco", options.keep, data, {"summary": "\n".join(["```", *lines, "```"])})
-    sys.exit(0 if data["passed"] else 1)
+    soak.exit_with_verdict(logs, has_passed=data["passed"])
 
 
 if __name__ == "__main__":

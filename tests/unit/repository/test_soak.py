@@ -48,3 +48,24 @@ def test_soak_removes_its_own_node_failures_and_keeps_those_of_other_runs(tmp_pa
         training.dir.node_failures.touch()
 
     assert list(outputs.nodes.iterdir()) == [earlier_record]
+
+
+@pytest.mark.parametrize("has_passed", [True, False])
+def test_only_a_failed_soak_keeps_its_logs(tmp_path, monkeypatch, has_passed) -> None:
+    monkeypatch.setattr(arena, "REPOSITORY", tmp_path)
+    for name in ("Sandbox", "Watcher", "wait_for"):
+        monkeypatch.setattr(arena, name, MagicMock())
+    monkeypatch.setattr(arena.Arena, "sh", lambda *_, env: "7")
+    logs = tmp_path / "logs"
+    with arena.Arena(logs=logs).run(1, {}) as training:
+        ranks = training.dir.rank_log_dir(0, 1)
+        ranks.mkdir(parents=True)
+        for path in training.dir.events(0), ranks / "stacks.0.txt", training.dir.arguments:
+            path.touch()
+
+    with pytest.raises(SystemExit) as verdict:
+        soak.exit_with_verdict(logs, has_passed=has_passed)
+
+    assert (verdict.value.code == 0) is has_passed
+    kept = sorted(path.name for path in tmp_path.rglob("*") if path.is_file())
+    assert kept == ([] if has_passed else ["stacks.0.txt", "tft-7_0.events.jsonl"])
