@@ -117,3 +117,18 @@ def test_rejected_job_and_unshared_input_get_errors_whose_advice_works(start_clu
     assert len(files_of(cluster, "web")) == 27
     job = re.search(r"submitted job (\d+)", output)[1]
     assert "gres/gpu=1" in cluster.run(f"scontrol show job {job}_0")
+
+
+@pytest.mark.release
+def test_job_that_can_never_start_is_cancelled_and_the_advice_works(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(1, accounting=False)
+    write_inputs(cluster, 2, 5)
+    cluster.root("scontrol create PartitionName=short Nodes=worker-0 DefaultTime=1:00:00 MaxTime=4:00:00")
+    command = f"SBATCH_TIMELIMIT=8:00:00 {IMPORT} --name web --tasks 6 --partition short"
+
+    error = cluster.run(command, code=2)
+
+    assert re.search("(?s)using 2 of 6 tasks.*PartitionTimeLimit.*--time=8:00:00", error)
+    assert not cluster.queue()
+    flag = re.search(r"such as (\S+),", error)[1]
+    assert "web has 10 documents" in cluster.run(f"{command} {flag}", timeout=240)

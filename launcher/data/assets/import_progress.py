@@ -71,6 +71,12 @@ class ImportProgress:
         self.unfinished.remove(name)
         self._fractions[name] = 1.0
 
+    def is_faster_in_tasks(self, cores: int) -> bool:
+        """Return True if one CPU per unfinished input, starting from scratch, would beat ``cores`` that continue."""
+        bytes_left = sum(self._sizes[name] * (1 - self._fractions.get(name, 0.0)) for name in self.unfinished)
+        largest = max(self._sizes[name] for name in self.unfinished)
+        return largest < bytes_left / cores
+
     def measure(self) -> Estimate:
         """Read the workers' positions, and extrapolate the recent rate."""
         for name in self.unfinished.intersection(os.listdir(self._positions)):
