@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from typing import NamedTuple
 
 from launcher.common.errors import KitError
 from launcher.common.files import exists_in_listing, read_json, write_atomic
@@ -20,6 +21,28 @@ from launcher.slurm.slurm_records import Job
 MAX_AGE_SECONDS = 30.0
 
 
+class PublishedTask(NamedTuple):
+    """The fields of a `Job` that readers need. The file stores them as a list, so their order must not change."""
+
+    job_id: int
+    array_job_id: int
+    task: int | None
+    state: str
+    node: str
+    reason: str
+
+    @classmethod
+    def from_job(cls, job: Job) -> PublishedTask:
+        return cls(
+            job_id=job.job_id,
+            array_job_id=job.array_job_id,
+            task=job.task,
+            state=job.state,
+            node=job.node,
+            reason=job.reason,
+        )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublishedStatus:
     t: float
@@ -27,7 +50,7 @@ class PublishedStatus:
     final_log_bytes: int | None
     """The result of `count_log_bytes` if the run has ended. The status stays current until that changes."""
     queried_at: float
-    tasks: list[tuple[int, int, int | None, str, str, str]]
+    tasks: list[PublishedTask]
     status: dict[str, object]
     """The output of ``status --json``."""
     screens: list[tuple[int, list[str]]]
@@ -42,10 +65,7 @@ class PublishedStatus:
 
     @property
     def jobs(self) -> list[Job]:
-        return [
-            Job(job_id=job_id, array_job_id=array, task=task, state=state, node=node, reason=reason)
-            for job_id, array, task, state, node, reason in self.tasks
-        ]
+        return [Job(**task._asdict()) for task in self.tasks]
 
     def write(self, run: RunDir) -> None:
         run.groups.mkdir(exist_ok=True)
@@ -56,7 +76,8 @@ def read_published_status(run: RunDir) -> PublishedStatus | None:
     """Return the latest status, which may be stale."""
     with ignore_errors(KitError, TypeError):
         if exists_in_listing(run.published_status):
-            return PublishedStatus(**read_json(run.published_status) or {})
+            stored = PublishedStatus(**read_json(run.published_status) or {})
+            return replace(stored, tasks=[PublishedTask(*values) for values in stored.tasks])
     return None
 
 

@@ -16,7 +16,7 @@ from launcher.monitor.display.follow import output_width, status_exit_code
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.display.screen import PLAIN_TEXT_WIDTH, render_plain_text
 from launcher.monitor.formatting import format_duration, format_iso_time, printable
-from launcher.monitor.published_status import PublishedStatus, count_log_bytes, read_current_status
+from launcher.monitor.published_status import PublishedStatus, PublishedTask, count_log_bytes, read_current_status
 from launcher.monitor.replay_cache import load_replay
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.snapshot import Snapshot
@@ -38,7 +38,7 @@ def publish_status(run: RunDir, snapshot: Snapshot) -> None:
         last_event=snapshot.state.last_event,
         final_log_bytes=count_log_bytes(run) if is_final else None,
         queried_at=snapshot.slurm.queried_at,
-        tasks=[(job.job_id, job.array_job_id, job.task, job.state, job.node, job.reason) for job in jobs],
+        tasks=[PublishedTask.from_job(job) for job in jobs],
         status=run_to_json(snapshot, findings),
         screens=[(width, render_plain_text(snapshot, findings, width, full_paths=True)) for width in SCREEN_WIDTHS],
         cells=progress_cells(snapshot, findings),
