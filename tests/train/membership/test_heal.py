@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from launcher.common.protocol.exit_causes import RankExit
+from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.common.protocol.transport import Transport
-from launcher.train.membership import heal, heal_wait
+from launcher.train.membership import heal, heal_wait, state_layout
 from launcher.train.quorum.collectives import StepFailedError
 from launcher.train.quorum.stand_ins import choose_heal_sources
 from tests.support.healing_groups import heal_all, on_message
@@ -107,12 +107,10 @@ def test_only_the_joiner_exits_after_repeated_corrupted_heals(make_groups):
     assert {event["problem"] for event in joiner.events("damaged")} == {"the state was corrupted in transit"}
 
 
-@pytest.mark.parametrize("difference", ["other secret", "no secret", "other sizes", "replayed proof"])
-def test_no_state_is_sent_unless_the_joiner_has_the_secret_and_the_same_sizes(make_groups, monkeypatch, difference):
+@pytest.mark.parametrize("difference", ["other secret", "no secret", "replayed proof"])
+def test_no_state_is_sent_unless_the_joiner_has_the_secret(make_groups, monkeypatch, difference):
     groups = source, joiner = make_groups(3, 1)
-    if difference == "other sizes":
-        joiner.state.pop()
-    elif difference == "replayed proof":
+    if difference == "replayed proof":
         gather, recorded = heal.gather_over_groups, []
 
         def repeat_first_messages(manager, *values):
@@ -131,6 +129,27 @@ def test_no_state_is_sent_unless_the_joiner_has_the_secret_and_the_same_sizes(ma
     errors = heal_all(groups)
     assert "has another secret" in str(errors[0])
     assert isinstance(errors[1], StepFailedError)
+    assert not messages
+
+
+@pytest.mark.parametrize(("step", "cause"), [(0, Cause.MISMATCH), (1, Cause.CRASH)])
+@pytest.mark.parametrize(("last", "description"), [([], "missing"), ([torch.zeros(2)], "torch.float32 [2]")])
+def test_no_state_is_sent_and_only_the_joiner_with_other_sizes_exits(
+    make_groups, monkeypatch, step, cause, last, description
+):
+    one_rank = SimpleNamespace(get_world_size=lambda: 1, all_gather_object=list.append)
+    monkeypatch.setattr(state_layout, "dist", one_rank)
+    groups = source, joiner, _ = make_groups(3, step, 0)
+    for group in groups:
+        group.healer._model_names = lambda: [*"abcde", "cache"]
+    joiner.state[-1:] = last
+    messages = []
+    on_message(source, lambda number, _: messages.append(number))
+
+    errors = heal_all(groups)
+    assert [type(error) for error in errors] == [StepFailedError, RankExit, StepFailedError]
+    assert f"cache is {description} in this replica group, but torch.uint8 [999] in another" in str(errors[1])
+    assert errors[1].exit_info.cause is cause
     assert not messages
 
 
