@@ -40,6 +40,12 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     "alerts_lost": FindingKind(
         "warning", "The `--on-alert` command fails", "Yes", "Test the command with `launcher doctor`"
     ),
+    "arguments_differ": FindingKind(
+        "warning",
+        "The job script gave the tasks of one array different arguments",
+        "Yes, with the arguments of one task",
+        "For a sweep, run `sbatch` once per experiment",
+    ),
     "bad_node": FindingKind(
         "warning", "Replica groups were lost repeatedly on one node", "Yes", "Ask an administrator to drain the node"
     ),
