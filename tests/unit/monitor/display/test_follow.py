@@ -130,6 +130,7 @@ def test_monitor_defaults_to_latest_queued_run(queued_run: RunDir, fake_run: Fak
 
 
 def test_queued_run_is_found_by_job_id(queued_run: RunDir, fake_run: FakeRun) -> None:
+    fake_run.on("squeue", "--all", "--noheader", "--format=%F %j", out="77 tft\n")
     assert runs.find_run_or_latest(outputs(queued_run), "77", Slurm(fake_run)) == queued_run
 
 
