@@ -116,3 +116,45 @@ def test_second_array_trains_after_the_login_node_is_lost(start_cluster: StartCl
     assert LighthouseDir.for_run(second, second.manifest()).is_hosted()
     assert "guardian: running" in cluster.run(f"launcher status {second.name}")
     assert run_violations(first) == run_violations(second) == []
+
+
+def test_advice_after_a_reboot_reconnects_every_run_without_another_outage(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(3, trainer=True, accounting=False)
+    cluster.run(LIGHTHOUSE_UP)
+    sweep = [sbatch(cluster, f"--array=0 {JOB_SCRIPT} --optimizer.lr {rate}") for rate in ("3e-4", "3e-3")]
+    elsewhere = sbatch(cluster, f"--array=0 {JOB_SCRIPT} --outputs ~/scratch").array_job_id
+    sweep.append(Outputs(cluster.home / "scratch").run_for_array(elsewhere))
+    for run in sweep:
+        wait_for_steps(run)
+    folders = [LighthouseDir.for_run(run, run.manifest()) for run in sweep]
+    cluster.power_off("login-0")
+    cluster.power_on("login-0")
+    for run in sweep:
+        wait_for_alert(cluster, f"{run.name}: the lighthouse was lost")
+
+    first, second = re.findall("`(launcher lighthouse .*?)`", cluster.run(LIGHTHOUSE_UP))
+    cluster.run(second)
+    assert re.findall("`(launcher lighthouse .*?)`", cluster.run(LIGHTHOUSE_UP)) == [first]
+    cluster.run(f"TFT_LIGHTHOUSE_PORT=29510 {first}")
+
+    for run, folder in zip(sweep, folders, strict=True):
+        assert folder.takeover_terms() is not None
+        assert "guardian: running  lighthouse: up on login-0" in cluster.run(f"launcher status {run.name}", code=None)
+        assert len(json.loads(cluster.run(f"launcher status {run.name} --json", code=None))["incidents"]) == 1
+        cluster.run(f"launcher cancel --now {run.name}")
+    eventually(lambda: sum(bool(folder.address()) for folder in folders) == 1, 90, "one lighthouse is left", 1)
+
+
+def test_status_warns_about_an_edited_config_and_an_array_that_is_meant_as_a_sweep(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(1, trainer=True, accounting=False)
+    cluster.run(f"cp $TFT_CONFIG ~/mine.toml; {LIGHTHOUSE_UP}")
+    by_index = '"$@" --optimizer.lr "1e-$((3 + SLURM_ARRAY_TASK_ID))"'
+    cluster.put("mine.sh", (REPOSITORY / JOB_SCRIPT).read_text().replace('"$@"', by_index))
+    run = sbatch(cluster, "--hold --array=0-1 ~/mine.sh ~/mine.toml --training.steps 3 --start-wait 1")
+    cluster.run(f"sleep 1; echo >>~/mine.toml; scontrol release {run.array_job_id}")
+    eventually(lambda: not cluster.queue(), 240, "both tasks end, one after the other", 2)
+
+    status = json.loads(cluster.run("launcher status --json", code=None))
+
+    assert "mine.toml changed after sbatch" in status["plan_notes"][0]
+    assert "arguments_differ" in [finding["kind"] for finding in status["findings"]]
