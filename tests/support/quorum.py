@@ -37,6 +37,10 @@ class FakeManager:
         self.calls: list[str] = []
         """One entry per call: "quorum", "commit", or "failed" for a failed commit."""
 
+    @property
+    def replica_ids(self) -> list[str]:
+        return [f"replica_{number}:id" for number in range(self.groups)]
+
     def add_others(self, total: Any, operation: Any) -> None:
         """Add the other groups' contributions to ``total``, in place."""
 

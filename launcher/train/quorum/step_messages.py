@@ -79,6 +79,8 @@ class InterGroupMessage:
     ready_us: Sequence[int]
     """For each group, the microseconds from the previous such message until it finished computing its share."""
     expert_token_counts: NDArray[np.int64]
+    local_losses: Sequence[float]
+    """For each group, the `loss` of this rank alone, scaled as if the group had computed the whole batch."""
 
     def all_reduce(self, manager: StepManager) -> InterGroupMessage:
         """Return the sum of this message across all replica groups.
@@ -86,13 +88,14 @@ class InterGroupMessage:
         A lost group raises no exception here. Check ``manager`` for an error afterwards: if it has one, the result is
         undefined.
         """
-        head = [self.loss, self.checksum, *self.requests, *self.ready_us]
+        head = [self.loss, self.checksum, *self.requests, *self.ready_us, *_to_bits(self.local_losses)]
         words = np.concatenate((head, self.expert_token_counts), dtype=np.int64)
         manager.allreduce(torch.from_numpy(words), reduce_op=ReduceOp.SUM).wait()
 
         loss, checksum, *rest = words[: len(head)].tolist()
-        requests, ready_us = rest[: len(self.requests)], rest[len(self.requests) :]
-        return InterGroupMessage(loss, StepRequests(*requests), checksum, ready_us, words[len(head) :])
+        requests, by_group = rest[: len(self.requests)], rest[len(self.requests) :]
+        ready_us, local_losses = by_group[: len(self.ready_us)], _from_bits(by_group[len(self.ready_us) :])
+        return InterGroupMessage(loss, StepRequests(*requests), checksum, ready_us, words[len(head) :], local_losses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,20 +108,36 @@ class IntraGroupMessage:
     """Number of ranks with a non-finite gradient."""
     squared_norms: Sequence[float]
     """One float per rank. The integer sum preserves its bits, because all other ranks contribute zeros to that slot."""
+    max_losses: Sequence[float]
+    """For each rank, the highest of its `InterGroupMessage.local_losses`."""
+
+    @property
+    def max_loss(self) -> float:
+        """The highest mean loss of any rank in any group, in the units of `loss`."""
+        # With tensor or pipeline parallelism, only some ranks have a share of the loss.
+        shares = [loss for loss in self.max_losses if loss]
+        return len(shares) * max(shares, default=0.0)
 
     def to_words(self) -> list[int]:
         """Return the fields as 64-bit integers, with the raw bits of the floats."""
-        count = len(self.squared_norms)
-        bits = struct.unpack(f"{count}q", struct.pack(f"{count}d", *self.squared_norms))
-        return [self.loss, self.infinite, *self.requests, *bits]
+        return [self.loss, self.infinite, *self.requests, *_to_bits([*self.squared_norms, *self.max_losses])]
 
     @classmethod
     def from_words(cls, words: Sequence[int]) -> IntraGroupMessage:
         """Return the message for a result of `to_words`, or for a sum of such results."""
         loss, infinite, *rest = words
         requests, bits = rest[: len(StepRequests._fields)], rest[len(StepRequests._fields) :]
-        squared_norms = struct.unpack(f"{len(bits)}d", struct.pack(f"{len(bits)}q", *bits))
-        return cls(loss, StepRequests(*requests), infinite, squared_norms)
+        floats = _from_bits(bits)
+        ranks = len(floats) // 2
+        return cls(loss, StepRequests(*requests), infinite, floats[:ranks], floats[ranks:])
+
+
+def _to_bits(floats: Sequence[float]) -> tuple[int, ...]:
+    return struct.unpack(f"{len(floats)}q", struct.pack(f"{len(floats)}d", *floats))
+
+
+def _from_bits(words: Sequence[int]) -> tuple[float, ...]:
+    return struct.unpack(f"{len(words)}d", struct.pack(f"{len(words)}q", *words))
 
 
 def one_hot_slot(value: Number, number: int, *, size: int) -> list[Number]:

@@ -95,7 +95,7 @@ def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
             manager.start_quorum()
             if error:
                 manager.report_error(error)
-            message = IntraGroupMessage(5, StepRequests(quorum=7), 0, (0.1,))
+            message = IntraGroupMessage(5, StepRequests(quorum=7), 0, (0.1,), (5.0,))
             assert commit(manager, message) == (error is None, message), (
                 "with one rank, the sum should equal the message"
             )

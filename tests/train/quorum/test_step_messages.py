@@ -32,7 +32,9 @@ def test_inter_group_message_sums_each_field_and_lets_the_checksum_wrap(counts: 
     def add_equal_message(row: torch.Tensor, reduce_op: object) -> SimpleNamespace:
         return SimpleNamespace(wait=lambda: row.mul_(2))
 
-    message = InterGroupMessage(2**61 + 1, StepRequests(1, 2, 3), -(2**63), [0, 7], np.array(counts, dtype=np.int64))
+    message = InterGroupMessage(
+        2**61 + 1, StepRequests(1, 2, 3), -(2**63), [0, 7], np.array(counts, dtype=np.int64), [0.0, 0.0]
+    )
 
     total = message.all_reduce(SimpleNamespace(allreduce=add_equal_message))
 
@@ -43,10 +45,17 @@ def test_inter_group_message_sums_each_field_and_lets_the_checksum_wrap(counts: 
 def test_sum_of_intra_group_messages_preserves_the_bits_of_each_norm() -> None:
     norms = (0.1, 5e-324, float("inf"))
     messages = [
-        IntraGroupMessage(10, StepRequests(leave=1), rank % 2, one_hot_slot(norm, rank, size=len(norms)))
+        IntraGroupMessage(
+            10,
+            StepRequests(leave=1),
+            rank % 2,
+            one_hot_slot(norm, rank, size=3),
+            one_hot_slot(4.0 * rank, rank, size=3),
+        )
         for rank, norm in enumerate(norms)
     ]
 
     words = [sum(column) for column in zip(*(message.to_words() for message in messages), strict=True)]
 
-    assert IntraGroupMessage.from_words(words) == IntraGroupMessage(30, StepRequests(leave=3), 1, norms)
+    assert IntraGroupMessage.from_words(words) == IntraGroupMessage(30, StepRequests(leave=3), 1, norms, (0, 4, 8))
+    assert IntraGroupMessage.from_words(words).max_loss == 16, "two of the three ranks have a share of the loss"
