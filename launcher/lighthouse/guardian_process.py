@@ -28,6 +28,8 @@ RESTART_AFTER_RUN_SECONDS = 900.0
 RESTART_DELAY_SECONDS = 5.0
 #: Time that a child process gets to exit after SIGTERM.
 STOP_TIMEOUT_SECONDS = 5.0
+#: The guardian gets longer, because it first finishes its W&B run. `lighthouse down` waits 15 s for the supervisor.
+GUARDIAN_STOP_TIMEOUT_SECONDS = 10.0
 
 
 #: Interval at which the standalone parent checks the guardian.
@@ -69,7 +71,7 @@ class GuardianProcess:
 
     def stop(self) -> None:
         if self._process is not None:
-            terminate_processes([self._process], STOP_TIMEOUT_SECONDS)
+            terminate_processes([self._process], GUARDIAN_STOP_TIMEOUT_SECONDS)
 
 
 # -- Runs without a lighthouse -------------------------------------------------------------------

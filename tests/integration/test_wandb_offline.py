@@ -128,7 +128,8 @@ def test_two_concurrent_monitors_write_only_one_wandb_run(run: RunDir, monkeypat
         for send in (first, second):
             send(watcher.state, [])
 
-    ((start, (row,)),) = offline_runs(run)
+    ((start, rows),) = offline_runs(run)
+    (row,) = [row for row in rows if "tft/loss" not in row]
     assert start.run_id.startswith(f"{run.name}-controller-{int(run.manifest().created)}-")
     assert (start.run_group, start.job_type) == (run.name, "controller")
     assert (row["tft/quorum_members"], row["tft/incidents"], row["tft/recoveries"]) == (2, 1, 1)

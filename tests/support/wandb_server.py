@@ -31,6 +31,8 @@ class ReceivedRun:
     """Everything that the server received for one W&B run."""
 
     id: str
+    name: str = ""
+    entity: str = ENTITY
     project: str = ""
     group: str = ""
     job_type: str = ""
@@ -43,6 +45,11 @@ class ReceivedRun:
 
     def values(self, metric: str) -> list[Any]:
         return [row[metric] for row in self.rows if metric in row]
+
+    def default_axes(self) -> dict[str, str]:
+        """Return the x-axis that `define_metric` gave each metric. The client stores protobuf field numbers."""
+        metrics = json.loads(self.config)["_wandb"]["value"]["m"]
+        return {metric["1"]: metrics[metric["5"] - 1]["1"] for metric in metrics if "5" in metric}
 
 
 class WandbServer:
@@ -85,17 +92,31 @@ class WandbServer:
         return [run for run in [*self.runs.values()] if run.job_type == job_type]
 
     def panels(self) -> dict[str, bool]:
-        """Return each panel of the latest dashboard, and whether a run that its filter selects has all its keys."""
-        view = self.views[-1]
-        section = json.loads(view["spec"])["section"]
-        filters = section["runSets"][0]["filters"]["filters"]
-        runs = [run for run in [*self.runs.values()] if run.project == view["projectName"]]
-        rows = [row for run in runs if all(_matches(run, each) for each in filters) for row in run.rows]
-        charts = [panel["config"] for part in section["panelBankConfig"]["sections"] for panel in part["panels"]]
+        """Return each panel of the latest dashboard, and whether it has a line for each of its keys."""
         return {
-            chart["chartTitle"]: any({chart["xAxis"], *chart["metrics"]} <= row.keys() for row in rows)
-            for chart in charts
+            title: bool(lines := self.lines(title)) and {*chart["metrics"]} <= {metric for _, metric in lines}
+            for title, chart in self._charts().items()
         }
+
+    def lines(self, title: str) -> dict[tuple[str, str], list[tuple[float, float]]]:
+        """Return the points that a panel of the latest dashboard would draw, by run name and metric."""
+        view = self.views[-1]
+        filters = json.loads(view["spec"])["section"]["runSets"][0]["filters"]["filters"]
+        chart = self._charts()[title]
+        lines: dict[tuple[str, str], list[tuple[float, float]]] = {}
+        for run in [*self.runs.values()]:
+            is_in_project = (view["entityName"], view["projectName"]) == (run.entity, run.project)
+            if not (is_in_project and all(_matches(run, each) for each in filters)):
+                continue
+            for row in run.rows:
+                for metric in row:
+                    if chart["xAxis"] in row and _is_drawn(metric, chart):
+                        lines.setdefault((run.name, metric), []).append((row[chart["xAxis"]], row[metric]))
+        return lines
+
+    def _charts(self) -> dict[str, dict[str, Any]]:
+        sections = json.loads(self.views[-1]["spec"])["section"]["panelBankConfig"]["sections"]
+        return {panel["config"]["chartTitle"]: panel["config"] for part in sections for panel in part["panels"]}
 
     def respond(self, path: str, body: bytes) -> dict[str, Any]:
         with self._lock:
@@ -124,7 +145,7 @@ class WandbServer:
             case "UpsertView2":
                 self.views.append(variables)
                 return {"upsertView": {"view": {"id": "view", "name": variables["name"]}, "inserted": True}}
-        if "Viewer" in operation:
+        if "Viewer" in operation or operation == "GetDefaultEntity":
             return {"viewer": {"id": "user", "entity": ENTITY, "username": "me", "flags": "{}", "teams": {"edges": []}}}
         return {"serverInfo": {"features": []}} if "Server" in operation else {}
 
@@ -132,6 +153,8 @@ class WandbServer:
         name = variables.get("name") or variables["id"]
         is_new = name not in self.runs
         run = self.runs.setdefault(name, ReceivedRun(name))
+        run.name = variables.get("displayName") or run.name
+        run.entity = variables.get("entity") or run.entity
         run.project = variables.get("project") or run.project
         run.group = variables.get("groupName") or run.group
         run.job_type = variables.get("jobType") or run.job_type
@@ -170,6 +193,12 @@ def _resume_status(run: ReceivedRun) -> dict[str, Any]:
         "logLineCount": 0,
         "wandbConfig": '{"t": {}}',
     }
+
+
+def _is_drawn(metric: str, chart: dict[str, Any]) -> bool:
+    if chart.get("useMetricRegex"):
+        return bool(re.search(chart["metricRegex"], metric))
+    return metric in chart["metrics"]
 
 
 def _matches(run: ReceivedRun, condition: dict[str, Any]) -> bool:

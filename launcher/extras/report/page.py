@@ -159,7 +159,9 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
 
     fraction = history.state.batch_schedule.mean_fraction
     interval = (history.steps[-1][0] - history.steps[0][0]) / MAX_THROUGHPUT_POINTS
-    halts = _halt_times(history)
+    # No speed can be measured across a rollback, even if a group trained throughout.
+    rollbacks = [t for (t, step), (_, next_step) in itertools.pairwise(history.steps) if next_step < step]
+    halts = sorted([*_halt_times(history), *rollbacks])
     series = []
     for _, commits in itertools.groupby(history.steps, lambda commit: bisect.bisect_left(halts, commit[0])):
         points = _thin_out(list(commits), interval)

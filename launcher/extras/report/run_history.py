@@ -48,7 +48,7 @@ class RunHistory:
     validation: Mapping[str, Mapping[int, float]]
     """Loss of each validation set, by step."""
     steps: Sequence[tuple[float, int]]
-    """The time and the number of committed steps, in order."""
+    """The time and the number of committed steps, in time order. A rollback lowers the number."""
     checkpoints: Mapping[str, Sequence[int]]
     lanes: Mapping[int, Sequence[ActivitySpan]]
     excerpts: Mapping[str, Sequence[str]]
@@ -85,7 +85,7 @@ def read_history(run: RunDir) -> RunHistory:
             losses=timeline.losses.points,
             gradient_norms=timeline.gradient_norms.points,
             validation={name: curve.points for name, curve in timeline.validation.items()},
-            steps=[(t, step) for step, t in timeline.step_times.points.items()],
+            steps=[(t, step) for curve in timeline.step_times for step, t in curve.points.items()],
             checkpoints=_checkpoints_by_location(run),
             lanes=lanes,
             excerpts=_read_excerpts(run, state),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
+from launcher.monitor.state.logged_steps import LoggedSteps
 from launcher.run.loss_trend import LossSpike, LossTrend
 
 #: The time window for measuring speed, and the minimum number of samples to keep even if they are older.
@@ -18,6 +19,8 @@ class TrainingProgress:
 
     loss: tuple[int, float] | None = None
     """The latest step with a reported loss, and that loss."""
+    highest_loss_step: int = 0
+    logged_steps: LoggedSteps = field(default_factory=LoggedSteps)
     loss_trend: LossTrend = field(default_factory=LossTrend)
     validation: dict[str, tuple[int, float]] = field(default_factory=dict)
     """The latest step and loss of each validation set."""
@@ -35,12 +38,12 @@ class TrainingProgress:
             self.step_times.popleft()
 
     def record_loss(self, step: int, loss: float) -> None:
-        """Record the loss of a new step. Step 0 means that the step is unknown."""
-        is_old_step = self.loss is not None and step <= self.loss[0]
-        if is_old_step and step != 0:
-            return
+        """Record the latest loss. Step 0 means that the step is unknown."""
         self.loss = step, loss
-        self.loss_trend.add(step, loss)
+        # The trend would mistake the higher losses after a rollback for a rise.
+        if step > self.highest_loss_step or step == 0:
+            self.highest_loss_step = step
+            self.loss_trend.add(step, loss)
 
     @property
     def loss_spike(self) -> LossSpike | None:

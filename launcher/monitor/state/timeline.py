@@ -41,8 +41,8 @@ class Timeline:
     losses: Curve = field(default_factory=Curve)
     gradient_norms: Curve = field(default_factory=Curve)
     validation: dict[str, Curve] = field(default_factory=dict)
-    step_times: Curve = field(default_factory=Curve)
-    """When the run first reached each step."""
+    step_times: list[Curve] = field(default_factory=list)
+    """When the run reached each step. Each rollback starts a new curve."""
     activities: dict[int, list[tuple[float, str]]] = field(default_factory=dict)
     """The time and the new activity of each change, by replica group."""
     stalls: list[tuple[float, float]] = field(default_factory=list)

@@ -79,3 +79,14 @@ def test_monitor_keeps_its_own_server_and_mode_and_reports_the_conflict(env: dic
     assert wandb_access.describe_conflict(recorded, env) is not None
     assert wandb_access.variables_for_monitor(recorded, {}) == recorded
     assert wandb_access.describe_conflict(recorded, recorded) is None
+
+
+def test_resume_records_its_predecessors_even_if_the_first_was_deleted() -> None:
+    first = submit()
+    second = submit(resume=first.save(20))
+    submit(resume=first.name)  # A sibling is no predecessor.
+    checkpoint = second.save(30)
+    first.run.manifest_path.unlink()
+    third = submit(resume=checkpoint).run.manifest()
+    assert third.predecessors == [first.name, second.name]
+    assert third.wandb_tags == [third.run, f"continues-{first.name}", f"continues-{second.name}"]

@@ -51,7 +51,7 @@ def _activity_label(state: RunState, replica: int) -> str:
 
 
 def _record_progress(state: RunState, t: float) -> None:
-    """Record a new highest step, and any stall that it ends."""
+    """Record a new or repeated step, and any stall that it ends."""
     timeline = state.timeline
     detection_seconds = state.goodput.lost[TimeLoss.DETECTION]
     stalled_seconds = detection_seconds - timeline.detection_seconds
@@ -60,9 +60,13 @@ def _record_progress(state: RunState, t: float) -> None:
     timeline.last_commit = state.goodput.last_commit or 0.0
     timeline.detection_seconds = detection_seconds
 
-    if state.step > timeline.step:
-        timeline.step = state.step
-        timeline.step_times.add(state.step, t)
+    is_repeating = state.goodput.latest_step < state.goodput.highest_step
+    step = state.goodput.latest_step if is_repeating else state.step
+    if step < timeline.step or not timeline.step_times:
+        timeline.step_times.append(Curve())
+    if step != timeline.step:
+        timeline.step = step
+        timeline.step_times[-1].add(step, t)
 
 
 def _record_losses(timeline: Timeline, event: Event) -> None:
