@@ -41,10 +41,10 @@ def _training_values(event: MetricsEvent) -> dict[str, float]:
         "tft/loss": event.loss,
         "tft/grad_norm": event.grad_norm,
         "tft/lr": event.lr,
-        TOKEN_AXIS: event.get("n_tokens_seen"),
+        TOKEN_AXIS: event.n_tokens_seen,
     }
-    if isinstance(custom := event.get("custom"), dict):
-        values |= {f"{CUSTOM_PREFIX}{name}": value for name, value in custom.items()}
+    if isinstance(event.custom, dict):
+        values |= {f"{CUSTOM_PREFIX}{name}": value for name, value in event.custom.items()}
 
     numbers = {}
     for name, value in values.items():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from launcher.lighthouse.group_numbers import parse_group_number
 from launcher.train.membership.heal import plan_waves
 
 
@@ -36,6 +35,7 @@ def describe_quorum_change(
 
 
 def _name_groups(replica_ids: Collection[str]) -> str:
-    numbers = sorted(parse_group_number(replica_id) or 0 for replica_id in replica_ids)
+    """Name the groups with the given IDs, which have the form ``replica_N:uuid``."""
+    numbers = sorted(int(replica_id.partition(":")[0].removeprefix("replica_")) for replica_id in replica_ids)
     noun = "replica" if len(numbers) == 1 else "replicas"
     return f"{noun} {', '.join(map(str, numbers))}"
