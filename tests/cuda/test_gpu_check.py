@@ -38,3 +38,4 @@ def test_speed_check_compiles_the_full_model_and_reports_both_configs(lone_shell
     default, fast = map(int, re.findall(r"toml \| [\d,]+ \| \d+% \| (\d+) of", output))
     assert 50 < default < fast < 76
     assert "the fastest config that fits" in output
+    assert "match the eager model's in all 291 weights" in output

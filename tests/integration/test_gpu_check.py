@@ -33,7 +33,7 @@ from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memor
 from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
-from launcher.train.extras.gpu_workloads.workload_types import LossAndNorm, SpeedResult, StressResult
+from launcher.train.extras.gpu_workloads.workload_types import GradientSample, LossAndNorm, SpeedResult, StressResult
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -239,6 +239,41 @@ def test_gpu_check_skips_check_that_could_exceed_deadline(tmp_path: Path) -> Non
     assert lines[-1].endswith("gpu-check --only crashes`")
 
 
+EAGER = SpeedResult(6000, 0.35, 55 << 30, {"a": GradientSample(0, [0, 0]), "b": GradientSample(5, [3, -4])})
+
+
+def compiled_result(speed=7600, norm=5.02, values=(3.1, -3.9)):
+    return SpeedResult(speed, 0.44, 64 << 30, EAGER.gradients | {"b": GradientSample(norm, list(values))})
+
+
+def report_speed(tmp_path, monkeypatch, *results, missing=""):
+    pending = iter(results)
+    monkeypatch.setattr(speed_check, "call_in_process", lambda *_: next(pending))
+    monkeypatch.setattr(speed_check, "missing_compile_dependencies", lambda: missing)
+    context = make_context(tmp_path)
+    context = replace(context, request=replace(context.request, is_small=False, device="cuda"))
+    return list(speed_check.check_speed(context))
+
+
+@pytest.mark.parametrize(
+    ("eager", "compiled", "expected"),
+    [
+        (EAGER, compiled_result(norm=5.5), "1 of 2 weights, such as b"),
+        (EAGER, compiled_result(norm=math.nan), "DIFFER"),
+        (EAGER, compiled_result(values=(-3, 4)), "DIFFER"),
+        (EAGER, compiled_result(values=(-4, 3)), "DIFFER"),
+        (None, compiled_result(), "**NOT** checked"),
+    ],
+)
+def test_speed_check_fails_and_does_not_recommend_a_config_with_wrong_or_unchecked_gradients(
+    tmp_path, monkeypatch, eager, compiled, expected
+):
+    lines = report_speed(tmp_path, monkeypatch, eager, compiled)
+    (problem,) = (line for line in lines if isinstance(line, check_context.Problem))
+    assert expected in problem
+    assert not any("fastest" in line and "8b-fast" in line for line in lines)
+
+
 @pytest.mark.parametrize(
     ("fast_speed", "missing", "fastest"),
     [(7600, "", "8b-fast"), (5000, "", "8b"), (None, "", "8b"), (7600, "gcc", "8b")],
@@ -246,12 +281,8 @@ def test_gpu_check_skips_check_that_could_exceed_deadline(tmp_path: Path) -> Non
 def test_speed_check_names_the_fastest_config_that_fits_and_compiles(
     tmp_path, monkeypatch, fast_speed, missing, fastest
 ):
-    results = iter([SpeedResult(6000, 0.35, 55 << 30), fast_speed and SpeedResult(fast_speed, 0.44, 64 << 30)])
-    monkeypatch.setattr(speed_check, "call_in_process", lambda *_: next(results))
-    monkeypatch.setattr(speed_check, "missing_compile_dependencies", lambda: missing)
-    context = make_context(tmp_path)
-    context = replace(context, request=replace(context.request, is_small=False, device="cuda"))
-    report = "\n".join(speed_check.check_speed(context))
+    compiled = fast_speed and compiled_result(fast_speed)
+    report = "\n".join(report_speed(tmp_path, monkeypatch, EAGER, compiled, missing=missing))
     assert "| 6,000 | 35% | 55 of" in report
     assert f"`configs/llama3.1-{fastest}.toml`" in report
 
