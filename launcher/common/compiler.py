@@ -5,6 +5,9 @@ import shutil
 import sysconfig
 from pathlib import Path
 
+#: The error signature of a rank that exits because its node cannot compile.
+MISSING_COMPILER = "missing compiler"
+
 
 def missing_compile_dependencies(device: str = "cuda") -> str:
     """Name the missing compiler and header, or return "". Triton compiles C for GPUs, and Inductor C++ for CPUs."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from launcher.common.events.event_types import ExitEvent, ReadyEvent
+from launcher.common.compiler import MISSING_COMPILER
+from launcher.common.events.event_types import ExitEvent, LaunchEvent, ReadyEvent
 from launcher.common.events.launcher_log import read_recent_events
 from launcher.common.logs import logger
 from launcher.common.protocol.exit_causes import Cause, Next
@@ -39,6 +40,9 @@ def apply_restart_policy(
     else:
         run_has_trained = has_any_group_passed(context, step=0) or _is_other_group_ready(context)
 
+    lacks_compiler = failure.ending.error == MISSING_COMPILER
+    may_work_elsewhere = lacks_compiler and can_requeue and not _has_environment_failed_everywhere(context)
+
     decision = decide(
         history,
         record,
@@ -46,6 +50,7 @@ def apply_restart_policy(
         max_requeues=settings.requeues,
         run_has_trained=run_has_trained,
         has_other_nodes=can_requeue,
+        may_work_elsewhere=may_work_elsewhere,
     )
     save_failure(lease_dir, attempt.number, replace(record, next=decision.next))
     return Recovery(failure=failure, record=record, history=history, decision=decision, nodes=context.nodes)
@@ -87,6 +92,21 @@ def has_any_group_passed(context: TaskContext, step: int) -> bool:
     """
     groups = range(context.manifest.group_size)
     return any(highest_trained_step(read_recent_events(context.run.events(group))) > step for group in groups)
+
+
+def _has_environment_failed_everywhere(context: TaskContext) -> bool:
+    """Return True if this environment error is not the run's first, and every group that has started has had one.
+
+    A group on a node with a compiler needs minutes to become ready, so the absence of ready groups proves nothing.
+    """
+    started, failed = set(), set()
+    for group in {*range(context.manifest.group_size), context.replica}:
+        events = read_recent_events(context.run.events(group))
+        if any(isinstance(event, LaunchEvent) for event in events):
+            started.add(group)
+        if any(isinstance(event, ExitEvent) and event.cause == Cause.ENVIRONMENT.name for event in events):
+            failed.add(group)
+    return bool(failed) and started <= {*failed, context.replica}
 
 
 def _is_other_group_ready(context: TaskContext) -> bool:

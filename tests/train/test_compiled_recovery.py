@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.compiler import MISSING_COMPILER
+from launcher.common.protocol.exit_causes import Cause, ExitInfo, RankExit
 from launcher.common.system import wait_until
 from launcher.train.runtime.device_checks import explain_missing_compiler
 from tests.gpu.training import weights
@@ -74,12 +75,12 @@ def compile_without_compiler(_):
     config.cpp.cxx = ("absent-g++",)
     with utils.fresh_cache(), pytest.raises(RankExit) as raised, explain_missing_compiler("cpu"):
         torch.compile(torch.sin)(torch.ones(1))
-    return raised.value.exit_info.cause, str(raised.value)
+    return raised.value.exit_info, str(raised.value)
 
 
 def test_node_without_a_compiler_gets_one_error_line():
-    ((cause, message),) = run_in_processes(1, compile_without_compiler)
-    assert cause is Cause.ENVIRONMENT
+    ((exit_info, message),) = run_in_processes(1, compile_without_compiler)
+    assert exit_info == ExitInfo(cause=Cause.ENVIRONMENT, error=MISSING_COMPILER)
     assert "lacks absent-g++" in message
     assert "\n" not in message
 

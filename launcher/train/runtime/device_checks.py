@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import torch
 
-from launcher.common.compiler import missing_compile_dependencies
+from launcher.common.compiler import MISSING_COMPILER, missing_compile_dependencies
 from launcher.common.hardware.nvml import DriverError, DriverTimeoutError, query_driver
 from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
 
@@ -29,6 +29,19 @@ def select_device(kind: str) -> None:
             "error: no CUDA device is visible on this node; check the driver, GRES and CUDA_VISIBLE_DEVICES, "
             "or set TFT_DEVICE=cpu to train on CPU"
         )
+    keep_triton_cache_on_node()
+
+
+def keep_triton_cache_on_node() -> None:
+    """Put Triton's cache next to Inductor's, unless the user has set TRITON_HOME or TRITON_CACHE_DIR.
+
+    Works around: before Inductor redirects that cache, Triton builds a module in the home directory. Nodes may be
+    unable to write there, and on NFS, the ranks would replace a file that others have loaded.
+    """
+    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+
+    inductor_cache = os.environ.get("TORCHINDUCTOR_CACHE_DIR") or default_cache_dir()
+    os.environ.setdefault("TRITON_HOME", os.path.abspath(inductor_cache))  # Triton prefers TRITON_CACHE_DIR.
 
 
 def require_driver(cuda_version: str | None) -> None:
@@ -99,4 +112,5 @@ def explain_missing_compiler(device: str) -> Iterator[None]:
             "compiler and the Python headers on all nodes, load them with a profile's `modules`, or use a config "
             "without compile.enable",
             Cause.ENVIRONMENT,
+            error=MISSING_COMPILER,
         ) from error

@@ -18,12 +18,15 @@ from typing import Any
 
 import pytest
 
+from launcher.common.compiler import MISSING_COMPILER
 from launcher.common.errors import KitError, QueryError
 from launcher.common.events import Event, append_events, launcher_log
 from launcher.common.events.event_types import (
     CheckpointEvent,
     CommitEvent,
     EndEvent,
+    ExitEvent,
+    LaunchEvent,
     LeaveEvent,
     QuorumEvent,
     ReadyEvent,
@@ -395,6 +398,30 @@ def test_environment_error_gives_up_group_after_one_attempt_without_suggesting_g
     assert "every attempt would fail" in capsys.readouterr().err.splitlines()[-1], (
         "the advice to use gloo must not follow"
     )
+
+
+def lacks_compiler(ranks: FakeRanks) -> list[Failure]:
+    return [Failure(reason="w0 lacks gcc", ending=ExitInfo(cause=Cause.ENVIRONMENT, error=MISSING_COMPILER))]
+
+
+@pytest.mark.parametrize(
+    ("other_group", "expected"),
+    [
+        ("compiles", [Next.ELSEWHERE] * 3),
+        ("is pending", [Next.ELSEWHERE, Next.NEVER]),
+        ("lacks it too", [Next.NEVER]),
+    ],
+)
+def test_group_without_compiler_moves_until_all_started_groups_have_lacked_one(
+    run_launcher: Callable[..., int], run: RunDir, other_group: str, expected: list[Next]
+) -> None:
+    if other_group != "is pending":
+        launcher_log.record_event(run.events(0), LaunchEvent(), replica=0)
+    if other_group == "lacks it too":
+        launcher_log.record_event(run.events(0), ExitEvent(code=1, reason="", cause="ENVIRONMENT"), replica=0)
+    for action in expected:
+        run_launcher(lacks_compiler)
+        assert group_events(run)[-1]["next"] == action.value
 
 
 def test_group_failing_before_first_step_is_requeued_not_given_up_if_another_group_is_ready(
