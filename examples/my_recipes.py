@@ -2,7 +2,7 @@
 
     launcher submit --recipe examples.my_recipes:llama3_8b_muon --replicas 2 -- --training.steps 1000
 
-See docs/guides/torchtitan.md for details.
+They need the torchtitan 0.4.0 that `make recipes` installs, not 0.5. See docs/guides/torchtitan.md for details.
 """
 
 from typing import Any

@@ -1,0 +1,36 @@
+"""An unsupported version of torchtitan gets one error line instead of a failed import."""
+
+import pytest
+
+from launcher.common.protocol.exit_causes import RankExit
+from launcher.config import recipes
+from launcher.config.settings import Settings
+from launcher.preflight.torchtitan_check import run_model_check
+from launcher.train import trainer
+
+pytestmark = pytest.mark.torch
+
+
+def install(folder, version):
+    """Create the files that identify a torchtitan without TOML configs, as `pip install --target` does."""
+    (folder / "torchtitan").mkdir(exist_ok=True)
+    (folder / "torchtitan" / "__init__.py").touch()
+    metadata = folder / f"torchtitan-{version}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Name: torchtitan\nVersion: {version}\n")
+
+
+def test_toml_config_is_rejected_before_submission_if_pythonpath_has_a_later_torchtitan(tmp_path, monkeypatch):
+    install(tmp_path, "0.5.0")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    (problem,) = run_model_check(Settings(), [], ranks=1).problems
+    assert problem.startswith(f"TOML configs need torchtitan 0.2.2, but {tmp_path}/torchtitan is another version")
+
+
+def test_recipe_is_rejected_after_an_upgrade_of_its_torchtitan(tmp_path, monkeypatch):
+    for version in ("0.4.0", "0.5.0"):
+        install(tmp_path, version)
+    monkeypatch.setattr(recipes, "TITAN4_DIR", tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with pytest.raises(RankExit, match=r"recipes need torchtitan 0\.4, but .* contains 0\.5\.0"):
+        trainer.load_titan4("cpu")
