@@ -1,5 +1,6 @@
 """Each sharded model family sends most of its gradients during the backward pass, with both trainers."""
 
+import gc
 import os
 from dataclasses import replace
 from functools import partial
@@ -82,3 +83,16 @@ def test_hash_of_the_weight_shards_starts_before_the_first_transfer(tmp_path):
     write_tokens(tmp_path / "tokens", range(2000))
     for reported, expected in run_on_ranks(2, partial(hash_during_backward_pass, tmp_path)):
         assert reported == expected
+
+
+def count_collectable_objects(folder, rank):
+    components = build_components(folder, LLAMA, "kit", rank)
+    collectable = gc.get_objects()
+    return len(collectable), any(each is components.model for each in collectable)
+
+
+def test_garbage_collections_do_not_scan_the_objects_of_the_warm_up(tmp_path):
+    write_tokens(tmp_path / "tokens", range(2000))
+    for count, includes_model in run_on_ranks(2, partial(count_collectable_objects, tmp_path)):
+        assert count < 1000
+        assert not includes_model
