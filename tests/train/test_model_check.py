@@ -79,6 +79,14 @@ def test_gpu_memory_estimate_is_close_to_published_h100_measurement(check_on_8_r
     )
 
 
+def test_compiled_8b_model_without_checkpointing_fits_h100_with_one_sample_but_not_with_two(
+    check_on_8_ranks: Callable[..., Any],
+) -> None:
+    flags = "--compile.enable", "--activation_checkpoint.mode=none"
+    one, two = (check_on_8_ranks(*flags, f"--training.local_batch_size={size}")["gpu_memory"] for size in (1, 2))
+    assert 60 * 2**30 < one < 79 * 2**30 < two
+
+
 def test_model_check_reports_vocabulary_size(check_on_8_ranks: Callable[..., Any]) -> None:
     assert check_on_8_ranks()["vocabulary"] == 128_256
     assert check_on_8_ranks(*SMALL_LLAMA)["vocabulary"] == 2048
