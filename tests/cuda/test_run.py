@@ -8,11 +8,13 @@ import signal
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import psutil
 import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.events import Event, read_events
 from launcher.run.directory import RunDir
+from tests.cuda.libraries import INDUCTOR_ENV
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
 
@@ -102,6 +104,28 @@ def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(
 ) -> None:
     run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=2", *options)
     assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)
+
+
+def test_compiled_groups_with_default_workers_and_autotuning_heal_and_leave_no_process_behind(
+    shell: Workspace, tmp_path: Path
+) -> None:
+    cache, home = tmp_path / "inductor", tmp_path / "home"
+    home.mkdir()
+    defaults = {name: value for name, value in shell.env.items() if name not in INDUCTOR_ENV}
+    shell = Workspace(shell.root, defaults | {"TORCHINDUCTOR_CACHE_DIR": str(cache), "HOME": str(home)})
+    flags = "--compile.enable", "--training.batch_schedule=elastic", "--comm.init_timeout_seconds=600"
+    run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=2", flags=flags)
+
+    assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)
+    assert list(cache.rglob("*.best_config")), "Inductor did not autotune"
+    last_build = max(kernel.stat().st_mtime for kernel in cache.rglob("*.cubin"))
+    assert last_build < events(run, 1, "exit")[0].t, "the kill or the heal caused a compilation"
+    assert not (home / ".triton").exists()
+
+    def has_processes() -> bool:
+        return any(process.info["cwd"] == str(shell.root) for process in psutil.process_iter(["cwd"]))
+
+    eventually(lambda: not has_processes(), 60, "the compiler's workers exit")
 
 
 @pytest.mark.parametrize(("method", "flags"), [("local-sgd", ()), ("diloco", STREAMING_FLAGS)])
