@@ -73,6 +73,10 @@ def _sample_positions(run: RunDir, manifest: Manifest, phase: Phase, step: int) 
             f"the samples of step {step} depend on the sizes of the steps before it, but {run.name} has recorded only "
             f"{known} steps: wait, or choose an earlier step"
         )
+    if schedule.dropped_shortfall and step <= (last_dropped := schedule.entries[0][0]):
+        raise UsageError(
+            f"the events of {run.name} no longer contain the sizes of the steps up to {last_dropped}: choose a later step"
+        )
     micro_batch = phase.samples // schedule.full
     first = (step - 1) * phase.samples - phase.start.shortfall - schedule.shortfall(step - 1) * micro_batch
     return range(first, first + schedule.size(step - 1) * micro_batch)

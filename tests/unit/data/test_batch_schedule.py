@@ -106,13 +106,22 @@ def test_grown_run_leaves_no_group_idle_with_any_number_of_groups(initial: int, 
         assert batch.elastic(groups, initial).speed(groups) == groups
 
 
-def test_batch_schedule_at_max_entries_returns_to_full_batch() -> None:
-    schedule = BatchSchedule(8, tuple((step, 8 - step % 2) for step in range(MAX_ENTRIES - 3)))
-    for step in range(MAX_ENTRIES, MAX_ENTRIES + 10):
-        schedule = schedule.with_elastic_step(step, 7 - step % 2, 8)
-    assert len(schedule.entries) == MAX_ENTRIES
-    assert schedule.size(2 * MAX_ENTRIES) == 8
-    assert BatchSchedule.parse(str(schedule.until(2 * MAX_ENTRIES)), 8) == schedule
+def test_batch_stays_elastic_and_keeps_its_position_beyond_the_capacity() -> None:
+    schedule = restored = BatchSchedule(32)
+    missing = 0
+    for number in range(2 * MAX_ENTRIES + 10):
+        step, groups = 20 * number, (32, 31, 29)[number % 3]
+        schedule = schedule.with_elastic_step(step, groups, 32)
+        assert schedule.size(step) == groups
+        assert len(schedule.entries) <= MAX_ENTRIES
+        assert bool(schedule.dropped_shortfall) == (number >= MAX_ENTRIES)
+        if number % 100 == 0:
+            assert schedule.shortfall(step) == missing
+            assert BatchSchedule.from_state(32, schedule.entries, step, missing) == schedule
+            restored = schedule.with_dropped_entries(restored)
+            assert (len(restored.entries), restored.shortfall(step)) == (number + 1, missing)
+        missing += 20 * (32 - groups)
+    assert schedule.with_dropped_entries(restored.until(100)) == schedule, "the entries in between are unknown"
 
 
 def test_batch_schedule_until_drops_entries_after_given_step_and_returns_to_full_batch() -> None:
