@@ -75,7 +75,7 @@ def _sample_positions(run: RunDir, manifest: Manifest, phase: Phase, step: int) 
         )
     if schedule.dropped_shortfall and step <= (last_dropped := schedule.entries[0][0]):
         raise UsageError(
-            f"the events of {run.name} no longer contain the sizes of the steps up to {last_dropped}: choose a later step"
+            f"the events of {run.name} no longer contain the sizes of steps 1 to {last_dropped}: choose a later step"
         )
     micro_batch = phase.samples // schedule.full
     first = (step - 1) * phase.samples - phase.start.shortfall - schedule.shortfall(step - 1) * micro_batch

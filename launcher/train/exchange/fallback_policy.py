@@ -7,7 +7,7 @@
   one, the fault is probably in a switch, so they fall back instead.
 
 `launcher.common.protocol.transport` defines the backoff after which the groups retry the faster transport: at first 5
-minutes, or 40 minutes if a process crashed or hung. `launcher.node.transport_choice` decides which crashes count.
+minutes, or 40 minutes if a process crashed or hung. `launcher.node.transport_crashes` decides which crashes count.
 """
 
 from __future__ import annotations
