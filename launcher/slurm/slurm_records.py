@@ -145,6 +145,11 @@ class Node:
         return bool(re.match(r"drain|drng|fail|inval", self.state))
 
     @property
+    def is_vacated(self) -> bool:
+        """Whether Slurm has taken the node out of service and removed its jobs. A draining node still has them."""
+        return self.state.startswith(("down", "drain"))
+
+    @property
     def is_in_maintenance(self) -> bool:
         """Whether the node is in an active maintenance reservation, which sinfo may mark with a dollar sign."""
         return bool(re.match(r"maint|.*\$", self.state))
