@@ -478,6 +478,17 @@ def test_token_ids_outside_model_vocabulary_are_rejected(monkeypatch: pytest.Mon
         run_preflight()
 
 
+def test_only_a_fixed_number_of_foreign_token_files_is_scanned_from_all_parts_of_the_dataset(monkeypatch):
+    for number in range(300):
+        write_tokens(Path(f"outputs/assets/mine/{number:03}"), [1, 2048 if number > 280 else 2])
+    scanned = []
+    scan = data_rules._scan_for_max_token_id
+    monkeypatch.setattr(data_rules, "_scan_for_max_token_id", lambda file: scanned.append(file) or scan(file))
+    with pytest.raises(UsageError, match="token IDs up to 2,048"):
+        run_preflight()
+    assert len(scanned) <= data_rules.MAX_SCANNED_FILES
+
+
 def test_preflight_warns_about_gloo_process_group_only_for_gpu_runs() -> None:
     assert not any("over TCP" in line for line in run_preflight().messages)
     assert any("over TCP" in line for line in run_preflight("--fault_tolerance.process_group=gloo").messages)
