@@ -1,4 +1,4 @@
-"""Calculate the share of paid GPU time that a training run loses to failures and to its gradient exchange.
+"""Calculate the share of paid GPU time that a training run loses to failures, time limits and its gradient exchange.
 
 The time of a step comes from `launcher.extras.estimates.step_time`. ``docs/getting-started/need.py`` prints the
 results. Times are in minutes unless another unit is given.
@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from launcher.data.batch_schedule import elastic_size
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
 from launcher.data.step_layout import closest_even_share
+from launcher.extras.estimates import time_limits
 from launcher.extras.estimates.step_time import (
     BACKWARD_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
@@ -25,13 +25,16 @@ from launcher.extras.estimates.step_time import (
 
 GPUS_PER_NODE = 8
 MINUTES_PER_DAY = 24 * 60
-#: From this many nodes on, a replica group has `LARGE_GROUP_NODES` nodes if they divide evenly, as the manual advises.
-LARGE_RUN_NODES = 64
+#: As the manual advises, replica groups grow to up to `LARGE_GROUP_NODES` nodes while at least this many remain.
+ADVISED_GROUPS = 16
 LARGE_GROUP_NODES = 8
-#: The numbers of spare nodes from which a tuned run picks the best.
+#: The numbers of spare nodes from which a job that needs all of its nodes picks the best.
 SPARE_COUNTS = range(7)
-#: The node counts at which the two ways of training are compared to find the break-even size.
-COMPARED_NODE_COUNTS = (2, 4, 8, 16, 32, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 1536, 2048)
+#: The node counts at which the two ways of training are compared to find the break-even size. They end at the
+#: practical limit of 64 groups.
+COMPARED_NODE_COUNTS = (2, 4, 8, 16, 32, 64, 96, 128, 192, 256, 384, 512)
+#: Time for the checkpoint that a job without replica groups saves before its time limit.
+FINAL_SAVE_MINUTES = 2
 #: Numbers of missing groups that are less likely than this are ignored.
 MIN_PROBABILITY = 1e-5
 
@@ -45,7 +48,7 @@ class Assumptions:
     """The inputs of the model. The defaults describe Llama 3.1 8B on H100 nodes."""
 
     # Failure rate and failure types.
-    failures: float = assume(3.8, "failures per 1,000 node-days")
+    failures: float = assume(time_limits.FAILURES_PER_1000_NODE_DAYS, "failures per 1,000 node-days")
     hangs: float = assume(0.1, "share of failures that are hangs rather than crashes")
     broken: float = assume(0.8, "share of failures that require a replacement node")
     # Recovery times.
@@ -54,13 +57,19 @@ class Assumptions:
     person: float = assume(240, "time until an operator notices that the job failed")
     delay: float = assume(2, "Slurm's delay before a requeued job can start")
     queue: float = assume(0, "time until a replacement node is available")
-    start: float = assume(5, "time from the start of a new job to its first step")
+    start: float = assume(time_limits.RESTART_SECONDS / 60, "time from the start of a new job to its first step")
     again: float = assume(1, "time from a restart on the same nodes to the first step")
     # The goodput benchmark's loss per failure, less the missing group's work, which the model counts separately.
-    pause: float = assume(0.13, "total pause of the surviving replica groups when a group is lost and rejoins")
+    pause: float = assume(
+        2 * time_limits.QUORUM_CHANGE_SECONDS / 60,
+        "total pause of the surviving replica groups when a group is lost and rejoins",
+    )
     # On average, half of this interval is recomputed after a failure.
-    checkpoints: float = assume(30, "checkpoint interval")
-    save: float = assume(5, "seconds for which a checkpoint stops training; used only to tune the interval")
+    checkpoints: float = assume(10, "checkpoint interval")
+    save: float = assume(0, "seconds for which a checkpoint stops a job without replica groups")
+    # Time limits.
+    limit: float = assume(MINUTES_PER_DAY, "Slurm's time limit, or 0 if there is none")
+    days: float = assume(45, "length of the run in days")
     # Gradient exchange.
     compute: float = assume(10.9, "seconds that a single node needs to compute a step of 0.5 million tokens")
     gradients: float = assume(32, "gradient size in GB; the default is 8 billion parameters in float32")
@@ -98,8 +107,9 @@ class Scenario:
     @property
     def step(self) -> StepCostModel:
         """The model of a step while no replica group is missing."""
-        is_large = self.nodes >= LARGE_RUN_NODES and self.nodes % LARGE_GROUP_NODES == 0
-        size = LARGE_GROUP_NODES if is_large else 1
+        size = 1
+        while size < LARGE_GROUP_NODES and self.nodes % (2 * size) == 0 and self.nodes >= 2 * size * ADVISED_GROUPS:
+            size *= 2
         groups = self.nodes // size
         micro_batches = self.batch_factor * max(groups, DEFAULT_MICRO_BATCHES // size)
         if self.has_auto_batch:
@@ -122,38 +132,66 @@ class Scenario:
         return self.assumed.compute / DEFAULT_MICRO_BATCHES
 
 
-# -- Failures alone ----------------------------------------------------------------------------
+# -- Jobs that stop as a whole -----------------------------------------------------------------
 
 
-def restart_loss(nodes: int, assumed: Assumptions, downtime: float) -> float:
-    """Return the loss of a job that stops after each failure and repeats unsaved steps."""
-    lost = assumed.failures_per_minute(nodes) * (downtime + assumed.checkpoints / 2)
-    return lost / (1 + lost)
+def manual_loss(scenario: Scenario) -> float:
+    """Return the loss of a chain of jobs that an operator resubmits after each failure."""
+    assumed = scenario.assumed
+    return _whole_job_loss(scenario, 0, after_failure=assumed.person + assumed.start, after_limit=assumed.start)
 
 
-def manual_loss(nodes: int, assumed: Assumptions) -> float:
-    """Return the loss of a job that an operator resubmits after each failure."""
-    return restart_loss(nodes, assumed, assumed.person + assumed.broken * assumed.queue + assumed.start)
+def hsdp_loss(scenario: Scenario) -> float:
+    """Return the loss of plain HSDP with a requeue script and its best number of spare nodes."""
+    assumed = scenario.assumed
+    requeue = assumed.delay + assumed.start
+    return min(
+        _whole_job_loss(scenario, spares, after_failure=assumed.detection + requeue, after_limit=requeue)
+        for spares in SPARE_COUNTS
+    )
 
 
-def requeue_loss(nodes: int, assumed: Assumptions) -> float:
-    """Return the loss of a job that Slurm requeues after each failure."""
-    downtime = assumed.detection + assumed.delay + assumed.broken * assumed.queue + assumed.start
-    return restart_loss(nodes, assumed, downtime)
-
-
-def launcher_run_loss(nodes: int, assumed: Assumptions) -> float:
+def launcher_run_loss(scenario: Scenario) -> float:
     """Return the loss of a job that restarts in place unless a node is broken."""
-    new_job = assumed.delay + assumed.queue + assumed.start
-    restart = assumed.broken * new_job + (1 - assumed.broken) * assumed.again
-    return restart_loss(nodes, assumed, assumed.detection + restart)
+    assumed = scenario.assumed
+    downtime = assumed.detection + _mean_restart(assumed, spares=0)
+    return _whole_job_loss(scenario, 0, after_failure=downtime, after_limit=assumed.delay + assumed.start)
 
 
-def spares_loss(nodes: int, assumed: Assumptions, spares: int) -> float:
-    """Return the loss of a job that pays for ``spares`` idle nodes."""
-    can_train = sum(chance for broken, chance in _broken_nodes(nodes, assumed) if broken <= spares)
-    training = 1 - restart_loss(nodes, assumed, assumed.detection + assumed.again)
-    return 1 - can_train * training * nodes / (nodes + spares)
+def nvrx_loss(scenario: Scenario) -> float:
+    """Return the loss with NVRx, which detects a hang as fast as a crash, and has a successor job in the queue."""
+    assumed = scenario.assumed
+    losses = []
+    for spares in SPARE_COUNTS:
+        downtime = assumed.crash + _mean_restart(assumed, spares)
+        losses.append(_whole_job_loss(scenario, spares, after_failure=downtime, after_limit=assumed.start))
+    return min(losses)
+
+
+def _mean_restart(assumed: Assumptions, spares: int) -> float:
+    """Return the mean restart time of a job that is requeued only if it lacks a node."""
+    if spares:
+        return assumed.again
+    return assumed.broken * (assumed.delay + assumed.start) + (1 - assumed.broken) * assumed.again
+
+
+def _whole_job_loss(scenario: Scenario, spares: int, *, after_failure: float, after_limit: float) -> float:
+    """Return the loss of plain HSDP with these downtimes. It pays for its spares, and repeats unsaved steps."""
+    nodes, assumed = scenario.nodes, scenario.assumed
+    downtime = assumed.failures_per_minute(nodes) * (after_failure + assumed.checkpoints / 2)
+    if assumed.checkpoints:
+        downtime += assumed.save / 60 / assumed.checkpoints
+    if assumed.limit:
+        run_minutes = assumed.days * MINUTES_PER_DAY
+        downtime += run_minutes // assumed.limit * (FINAL_SAVE_MINUTES + after_limit) / run_minutes
+    has_all_nodes = sum(chance for broken, chance in _broken_nodes(nodes, assumed) if broken <= spares)
+    training = has_all_nodes / (1 + downtime) * nodes / (nodes + spares)
+
+    # Every node computes an equal share, and sends one set of gradients.
+    step = scenario.step
+    compute = step.total_compute_seconds / step.groups
+    one_round = replace(step, micro_batches=step.groups, total_compute_seconds=step.groups * step.micro_batch_seconds)
+    return 1 - training * compute / (compute + one_round.transfer_seconds(scenario.network) + TAIL_SECONDS)
 
 
 def _broken_nodes(nodes: int, assumed: Assumptions) -> Iterator[tuple[int, float]]:
@@ -174,80 +212,47 @@ def _poisson(mean: float, limit: int) -> Iterator[tuple[int, float]]:
             return
 
 
-# -- Failures and the gradient exchange --------------------------------------------------------
+# -- Replica groups ----------------------------------------------------------------------------
 
 
-def hsdp_loss(scenario: Scenario, *, is_tuned: bool = False) -> float:
-    """Return the loss of plain HSDP with requeue. If tuned, it has the best spare count and checkpoint interval."""
-    nodes, assumed = scenario.nodes, scenario.assumed
-    training = 1 - requeue_loss(nodes, assumed)
-    if is_tuned:
-        save = assumed.save / 60
-        interval = min(assumed.checkpoints, math.sqrt(2 * save / assumed.failures_per_minute(nodes)))  # Young's formula
-        tuned = replace(assumed, checkpoints=interval)
-        losses = [
-            spares_loss(nodes, tuned, spares) if spares else requeue_loss(nodes, tuned) for spares in SPARE_COUNTS
-        ]
-        extra_saves = save / interval - save / assumed.checkpoints if interval else 0.0  # Replica groups save too.
-        training = max(training, (1 - min(losses)) * (1 - extra_saves))
-
-    # Every node computes an equal share, and sends one set of gradients.
-    step = scenario.step
-    compute = step.total_compute_seconds / step.groups
-    one_round = replace(step, micro_batches=step.groups, total_compute_seconds=step.groups * step.micro_batch_seconds)
-    return 1 - training * compute / (compute + one_round.transfer_seconds(scenario.network) + TAIL_SECONDS)
-
-
-def replica_group_loss(scenario: Scenario, *, is_tuned: bool = False) -> float:
-    """Return the loss of replica groups, with the best spare count if tuned."""
-    nodes, step = scenario.nodes, scenario.step
-    ideal_seconds = step.total_compute_seconds / step.groups
-    paid = (
-        ideal_seconds * _steps_per_second(scenario, spares) * nodes / (nodes + spares)
-        for spares in (SPARE_COUNTS if is_tuned else [0])
-    )
-    return 1 - max(paid)
-
-
-def replica_group_failure_loss(scenario: Scenario) -> float:
-    """Return the share of the time that replica groups lose to failures alone."""
-    return 1 - _steps_per_second(scenario, 0) * scenario.step.seconds(scenario.network)
-
-
-def _steps_per_second(scenario: Scenario, spares: int) -> float:
-    """Return the mean number of full batches per second, including failures."""
-    nodes = scenario.nodes
-    assumed = scenario.assumed
-    step = scenario.step
-    rate = assumed.failures_per_minute(nodes)
-    start = assumed.broken * assumed.start + (1 - assumed.broken) * assumed.again
-
-    missing: defaultdict[int, float] = defaultdict(float)
-    for broken, chance in _broken_nodes(nodes, assumed):
-        for starting, other_chance in _poisson(rate * start, limit=step.groups):
-            missing[max(0, broken - spares) + starting] += chance * other_chance
-    mean = sum(
-        chance * _batches_per_second(scenario, step.groups - count)
-        for count, chance in missing.items()
-        if count < step.groups and chance >= MIN_PROBABILITY
+def replica_group_loss(scenario: Scenario) -> float:
+    """Return the loss of replica groups without spare nodes."""
+    assumed, step = scenario.assumed, scenario.step
+    batches_per_second = sum(
+        share * step.batches_per_second(scenario.network, missing, is_elastic=scenario.is_elastic)
+        for missing, share in _missing_group_shares(scenario).items()
     )
     pause = assumed.pause + (assumed.multinode if step.nodes_per_group > 1 else 0)
-    return mean / (1 + rate * pause)
+    ideal_seconds = step.total_compute_seconds / step.groups
+    return 1 - ideal_seconds * batches_per_second / (1 + assumed.failures_per_minute(scenario.nodes) * pause)
 
 
-def _batches_per_second(scenario: Scenario, groups: int) -> float:
-    """Return the full batches per second of ``groups`` surviving groups."""
-    full = scenario.step
-    step = replace(full, groups=groups)
-    if scenario.is_elastic:
-        step = step.with_batch(elastic_size(full.micro_batches, groups, full.groups))
-    return step.micro_batches / full.micro_batches / step.seconds(scenario.network)
+def _missing_group_shares(scenario: Scenario) -> dict[int, float]:
+    """Map each number of groups that are missing, after a failure or a time limit, to its share of the time."""
+    assumed, step = scenario.assumed, scenario.step
+    rate = assumed.failures_per_minute(scenario.nodes)
+    run = time_limits.LimitedRun(
+        groups=step.groups,
+        duration=assumed.days * time_limits.SECONDS_PER_DAY,
+        time_limit=60 * assumed.limit or math.inf,
+        step_seconds=step.seconds(scenario.network),
+        failures_per_day=rate * MINUTES_PER_DAY,
+        restart_seconds=60 * assumed.start,
+        pause_seconds=60 * assumed.pause / 2,
+    )
+    absence = assumed.broken * (assumed.queue + assumed.start) + (1 - assumed.broken) * assumed.again
+
+    shares: defaultdict[int, float] = defaultdict(float)
+    for failed, chance in _poisson(rate * absence, limit=step.groups):
+        for restarting, share in time_limits.missing_group_shares(run).items():
+            shares[failed + restarting] += chance * share
+    return shares
 
 
 def break_even_nodes(
-    assumed: Assumptions, batch_factor: int, *, is_tuned: bool, is_elastic: bool = False
+    assumed: Assumptions, batch_factor: int, peer_loss: Callable[[Scenario], float], *, is_elastic: bool
 ) -> int | None:
-    """Return the node count from which replica groups always lose less than HSDP."""
+    """Return the node count from which replica groups always lose less than a peer."""
     smallest = None
     for nodes in reversed(COMPARED_NODE_COUNTS):
         scenario = Scenario(
@@ -257,7 +262,7 @@ def break_even_nodes(
             gigabytes_per_second=assumed.network,
             is_elastic=is_elastic,
         )
-        if replica_group_loss(scenario, is_tuned=is_tuned) >= hsdp_loss(scenario, is_tuned=is_tuned):
+        if replica_group_loss(scenario) >= peer_loss(scenario):
             break
         smallest = nodes
     return smallest
