@@ -60,6 +60,7 @@ from launcher.run.directory import RunDir
 from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from launcher.task import run_attempts
+from tests.support.events import slurm_nodes
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 
@@ -867,3 +868,18 @@ def test_removed_group_confirms_that_its_ranks_left_and_then_waits_for_scancel(r
     assert run_launcher(trains) == 128 + signal.SIGTERM
     scale.join()
     assert observed == [{1: True}, []]
+
+
+@pytest.mark.parametrize("silent_state", ["alloc*", "drng*"])
+def test_group_requeues_itself_only_after_its_silent_node_is_down(run_launcher, fake_run, monkeypatch, silent_state):
+    monkeypatch.setattr(task_requeue, "NODE_POLL_INTERVAL_SECONDS", 0.0)
+    states = [silent_state] * 3 + ["down*"]
+
+    def nodes(slurm):
+        assert not any("requeue" in call for call in fake_run.calls)
+        return list(slurm_nodes(3, w1=states.pop(0), w2="idle*").values())
+
+    monkeypatch.setattr(Slurm, "nodes", nodes)
+    run_launcher(lambda ranks: [Failure.unhealthy_node("no response", node="w1")], nodes=("w0", "w1"))
+    assert not states
+    assert any("requeue" in call for call in fake_run.calls)
