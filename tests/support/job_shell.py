@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.paths import REPOSITORY
+from tests.support.waiting import slowdown
 
 
 def bash(text: str, folder: Path, **env: str) -> subprocess.CompletedProcess[str]:
@@ -16,6 +17,6 @@ def bash(text: str, folder: Path, **env: str) -> subprocess.CompletedProcess[str
         env={"PATH": f"{folder}/bin:{os.environ['PATH']}", "SLURM_SUBMIT_DIR": str(folder), **env},
         capture_output=True,
         text=True,
-        timeout=20,
+        timeout=20 * slowdown(),
         check=False,
     )

@@ -69,6 +69,7 @@ class Pipeline:
     def _run(
         self, run_schedule: Callable[..., object], inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]
     ) -> torch.Tensor:
+        """Return the summed loss, which is 0 on the ranks without the last stage."""
         losses: list[torch.Tensor] = []
         args = [inputs] if self._is_first else []
         target = labels if self._is_last else None

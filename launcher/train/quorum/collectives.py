@@ -53,7 +53,7 @@ def raise_if_any_rank_failed(manager: StepManager) -> None:
 
 
 def sum_over_groups(manager: StepManager, values: torch.Tensor) -> None:
-    """Sum ``values`` in place across replica groups."""
+    """Sum ``values`` in place across replica groups. If one rank fails, all ranks raise `StepFailedError`."""
     run_or_fail_step(manager, lambda: manager.allreduce(values, reduce_op=ReduceOp.SUM).wait())
 
 
