@@ -62,7 +62,7 @@ class Muon(torch.optim.Optimizer):
         super().__init__(groups, options)
 
     @torch.no_grad()
-    def step(self) -> None:
+    def step(self) -> None:  # type: ignore[override]
         for group in self.param_groups:
             compute_update = muon_update if group["use_muon"] else adam_update
             for weight in group["params"]:

@@ -10,12 +10,13 @@ import hashlib
 import os
 import sys
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torchft import Manager, ProcessGroupGloo, ProcessGroupNCCL
 
 MICRO_BATCHES = 6  # per step, divided among the replica groups
@@ -44,7 +45,7 @@ model = nn.Sequential(nn.Linear(16, 256), *layers, nn.Linear(256, 2)).to(device)
 mesh = dist.init_device_mesh(device.type, (ranks,))
 for module in (*layers, model):
     fully_shard(module, mesh=mesh).set_force_sum_reduction_for_comms(True)  # for gloo
-weights = list(model.parameters())
+weights = cast(list[DTensor], list(model.parameters()))
 sizes = [*(weight.to_local().numel() for weight in weights), 1]  # the last element is the loss
 optimizer = torch.optim.AdamW(weights)
 
@@ -87,7 +88,7 @@ while manager.current_step() < steps:
         inputs, targets = micro_batch(step, number)
         loss = nn.functional.mse_loss(model(inputs), targets)
         loss.backward()
-        values = torch.cat([*(w.grad.to_local().flatten() for w in weights), loss.detach().view(1)])
+        values = torch.cat([*(cast(DTensor, w.grad).to_local().flatten() for w in weights), loss.detach().view(1)])
         if not values.abs().max() < LARGEST:
             sys.exit(f"error: a gradient of step {step + 1} is infinite, not a number or too large")
         total += (values * SCALE).long()
@@ -101,7 +102,7 @@ while manager.current_step() < steps:
     *gradients, mean_loss = (total / (SCALE * MICRO_BATCHES)).split(sizes)
     for weight, gradient in zip(weights, gradients, strict=True):
         weight.grad = torch.zeros_like(weight)
-        weight.grad.to_local().copy_(gradient.view_as(weight.to_local()))
+        cast(DTensor, weight.grad).to_local().copy_(gradient.view_as(weight.to_local()))
     nn.utils.clip_grad_norm_(weights, 1.0)
     optimizer.param_groups[0]["lr"] = 1e-3 * (1 - step / steps)
     optimizer.step()
@@ -110,7 +111,7 @@ while manager.current_step() < steps:
 
 digest = hashlib.sha256()
 for weight in weights:
-    digest.update(weight.detach().full_tensor().cpu().numpy())  # all ranks take part
+    digest.update(weight.full_tensor().detach().cpu().numpy())  # all ranks take part
 if rank == 0:
     print(f"fingerprint of the weights after step {steps}: {digest.hexdigest()[:16]}", flush=True)
 manager.shutdown()

@@ -68,6 +68,7 @@ with LocalSGD(manager, model, optimizer, sync_every=arguments.every) as method:
         loss = nn.functional.mse_loss(model(values), values.sin().sum(dim=1, keepdim=True))
         loss.backward()
         for parameter in model.parameters():  # within the group, at every step
+            assert parameter.grad is not None
             dist.all_reduce(parameter.grad)
             parameter.grad /= ranks
         optimizer.step()  # also averages between the groups, every --every steps

@@ -117,11 +117,12 @@ def run_torchtitan(name: str) -> None:
                 yield {"input": batch[:, :-1]}, batch[:, 1:]
                 number += self._ranks
 
-    torch.cpu.current_device = lambda: 0  # torchtitan passes this to a barrier, which requires an index.
+    # torchtitan passes this to a barrier, which requires an index.
+    torch.cpu.current_device = lambda: 0  # type: ignore[assignment, return-value]
     spec = train_spec.get_train_spec("llama3")
 
     def parallelize(*arguments: Any) -> torch.nn.Module:
-        model = spec.parallelize_fn(*arguments)
+        model: torch.nn.Module = spec.parallelize_fn(*arguments)
         for part in model.modules():
             if isinstance(part, FSDPModule):
                 part.set_force_sum_reduction_for_comms(True)  # gloo has no pre-multiplied sum

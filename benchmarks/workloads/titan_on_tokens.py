@@ -18,7 +18,7 @@ from launcher.data.samples import TokenDataset
 Sample = tuple[dict[str, torch.Tensor], torch.Tensor]
 
 
-class Samples(IterableDataset[Sample]):  # type: ignore[misc]
+class Samples(IterableDataset[Sample]):
     """Some samples of a `TokenDataset` in torchtitan's format. Each iteration starts at the first of them."""
 
     def __init__(self, tokens: TokenDataset, numbers: Sequence[int]) -> None:

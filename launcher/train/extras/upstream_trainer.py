@@ -37,7 +37,8 @@ class UpstreamTrainer(train.Trainer):
         sections["metrics"] = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
         super().__init__(dataclasses.replace(config, **sections))
         self.metrics_processor.should_log = lambda step: False
-        torch.utils.deterministic.fill_uninitialized_memory = False  # see `device_mesh.set_determinism`
+        # see `device_mesh.set_determinism`
+        torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
         self.losses: list[torch.Tensor] = []
         """Losses of this step's micro-batches, each divided by the token count of all of them."""
 

@@ -26,7 +26,7 @@ def use_ordered_reduce_scatter(module: nn.Module) -> None:
 class OrderedReduceScatter(ReduceScatter):
     """Replaces NCCL's reduce-scatter with an all-to-all followed by additions in rank order."""
 
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(
@@ -34,7 +34,7 @@ class OrderedReduceScatter(ReduceScatter):
         output_tensor: torch.Tensor,
         input_tensor: torch.Tensor,
         group: dist.ProcessGroup,
-        op: dist.ReduceOp,
+        op: dist.ReduceOp | dist.ReduceOp.RedOpType,
         async_op: bool = False,
     ) -> None:
         """Sum each shard in rank order, which requires at least two ranks.

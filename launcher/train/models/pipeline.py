@@ -96,7 +96,7 @@ class Pipeline:
         is_v = training_stages[0].stage_index_to_group_rank[stages[0].num_stages - 1] == 0
         schedule_type = ScheduleZBVZeroBubble if is_v else ScheduleLoopedBFS
 
-        schedule = schedule_type(stages, count, self._scaled_loss, scale_grads=False)
+        schedule = schedule_type([*stages], count, self._scaled_loss, scale_grads=False)
         schedule.pipeline_order_with_comms = {
             rank: [action for action in actions if action.computation_type in FORWARD_ACTIONS]
             for rank, actions in schedule.pipeline_order_with_comms.items()

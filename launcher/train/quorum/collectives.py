@@ -81,8 +81,9 @@ def max_over_ranks(*values: int, group: Any = None) -> list[int]:
 def sum_over_ranks(words: torch.Tensor) -> None:
     """Sum integers in host memory in place over this replica group's ranks."""
     group = dist.group.WORLD
+    assert group is not None
     gloo = group._get_backend(torch.device("cpu"))  # The group's own barrier would use NCCL on GPUs.
-    words.copy_(sum_words(words, group, lambda: gloo.barrier().wait()))
+    words.copy_(sum_words(words, group, lambda: gloo.barrier().wait()))  # type: ignore[attr-defined]
 
 
 def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:

@@ -64,7 +64,7 @@ class DeviceResults:
         scalars = self.loss, self.checksum, self.squared_norm
         row = torch.cat([*(scalar.flatten().view(torch.int64) for scalar in scalars), self.expert_token_counts])
         words = row.cpu().numpy()
-        loss, checksum, squared_norm = struct.unpack_from("2qd", words)
+        loss, checksum, squared_norm = struct.unpack_from("2qd", words.data)
         return HostResults(loss, checksum, squared_norm, words[len(scalars) :])
 
 

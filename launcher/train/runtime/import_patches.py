@@ -51,7 +51,7 @@ def skip_compile_on_cpu(device: str) -> Iterator[None]:
     """
     original = torch.compile
     if device == "cpu":
-        torch.compile = lambda function, **options: function
+        torch.compile = lambda function, **options: function  # type: ignore[assignment]
 
     try:
         yield

@@ -75,7 +75,7 @@ def patch_histc_for_cpu() -> None:
             return histogram(values, **options)
         return histogram(values.float(), **options).to(values.dtype)
 
-    torch.histc = histc
+    torch.histc = histc  # type: ignore[assignment]
 
 
 def set_determinism(dims: ParallelDims, device: torch.device, config: JobConfig) -> None:
@@ -89,4 +89,4 @@ def set_determinism(dims: ParallelDims, device: torch.device, config: JobConfig)
     utils.set_determinism(dims, device, config.debug, distinct_seed_mesh_dims=["pp"])
     if before:
         os.environ[name] = before
-    torch.utils.deterministic.fill_uninitialized_memory = False
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
