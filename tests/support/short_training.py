@@ -12,6 +12,11 @@ from tests.support.paths import REPOSITORY
 CONFIG = REPOSITORY / "configs" / "debug-cpu.toml"
 #: The length of the runs that the `trainer` fixture creates.
 STEPS = 4
+METHOD_FLAGS = {
+    "hsdp": (),
+    "local-sgd": ("--fault_tolerance.semi_sync_method=local_sgd", "--fault_tolerance.sync_steps=4"),
+    "diloco": ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=4"),
+}
 
 
 def flushing_recorder(path: Path, *, replica: int = 0) -> Any:

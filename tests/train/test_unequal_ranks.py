@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
+import os
+import shutil
 import signal
+import threading
 import time
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -17,11 +22,18 @@ import torch
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.protocol.deadline import MAX_DROP_OUTS
 from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.jobs.final_save import FinalSave
+from launcher.run.directory import RunDir
+from launcher.train import checkpoint
 from launcher.train.exchange import state_copy
 from launcher.train.gradients.shards import local_shard
 from launcher.train.membership import heal
 from launcher.train.quorum import manager
+from tests.support.rank_processes import run_on_ranks
 from tests.support.real_groups import STEPS, Rank, run_groups
+from tests.support.runs import MANIFEST
+from tests.support.short_training import METHOD_FLAGS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -134,23 +146,85 @@ def test_group_moves_only_if_a_rank_keeps_dropping_out_without_a_commit(tmp_path
     assert healthy == [(None, STEPS, 0)] * 2
 
 
-def signal_last_rank_in_second_step(rank: Rank, *, is_cancelled: bool) -> int:
+def signal_last_rank_in_second_step(rank: Rank) -> int:
     def before_try(step: int) -> None:
         if (rank.group, rank.index, step) == (1, 1, 1):
             signal.raise_signal(signal.SIGTERM)
-        if (rank.group, rank.index, step) == (1, 0, 1) and is_cancelled:
-            rank.see_cancellation()
 
     return rank.train(before_try)
 
 
-@pytest.mark.parametrize(("is_cancelled", "last_step"), [(False, STEPS), (True, 2)])
-def test_signal_to_one_rank_stops_its_group_and_the_other_group_only_if_the_run_is_cancelled(
-    tmp_path: Path, is_cancelled: bool, last_step: int
-) -> None:
-    steps = run_groups(tmp_path, partial(signal_last_rank_in_second_step, is_cancelled=is_cancelled))
-    assert steps == [[last_step, last_step], [2, 2]]
-    assert saved_steps(tmp_path) == [last_step]
+def test_signal_to_one_rank_stops_only_its_group(tmp_path: Path) -> None:
+    assert run_groups(tmp_path, signal_last_rank_in_second_step) == [[STEPS, STEPS], [2, 2]]
+    assert saved_steps(tmp_path) == [STEPS]
+
+
+def cancel_at_different_steps_on_a_full_disk(rank: Rank) -> int:
+    """Only the second rank's writes fail, until the oldest checkpoint is deleted."""
+    parts = rank.components
+    parts.recorder.attach_to_torchft()
+    fsync = os.fsync
+
+    def fsync_at_quota(descriptor: int) -> None:
+        if rank.index == 1 and len(saved_steps(rank.folder)) >= 2:
+            raise OSError(errno.EDQUOT, "")
+        fsync(descriptor)
+
+    def before_try(step: int) -> None:
+        parts.saves.wait(60)
+        if step == 10 - 2 * rank.group:
+            eventually(lambda: saved_steps(rank.folder) == [4, 8], 60, "the scheduled saves")
+            if rank.index == 0:
+                rank.see_cancellation()
+            else:
+                signal.raise_signal(signal.SIGTERM)
+
+    with patch.object(os, "fsync", fsync_at_quota):
+        steps = rank.train(before_try)
+    parts.recorder.flush()
+    return steps
+
+
+@pytest.mark.parametrize(("method", "last_step"), [("hsdp", 9), ("local-sgd", 11), ("diloco", 11)])
+def test_cancellation_saves_the_latest_step_of_any_group(tmp_path: Path, method: str, last_step: int) -> None:
+    flags = ["--training.steps=40", "--checkpoint.interval=4", "--checkpoint.keep_latest_k=2", *METHOD_FLAGS[method]]
+    flags += ["--fault_tolerance.group_size=2", "--fault_tolerance.process_group=gloo"]
+    assert run_groups(tmp_path, cancel_at_different_steps_on_a_full_disk, *flags) == [[last_step] * 2] * 2
+    assert saved_steps(tmp_path) == [8, last_step]
+
+    run = RunDir(tmp_path)
+    run.create(replace(MANIFEST, method=method, sync_every=1 if method == "hsdp" else 4))
+    assert not FinalSave(run, [0, 1]).unsaved_step()
+    shutil.rmtree(run.checkpoints / f"step-{last_step}")
+    assert FinalSave(run, [0, 1]).unsaved_step() == last_step
+
+
+def save_with_errors_of_each_rank(folder: Path, index: int) -> list[str]:
+    """Fail writes in torch's extra writer threads, whose errors torch does not pass to the other ranks."""
+    saver = checkpoint.AsyncCheckpointer(folder / "checkpoint", 0, {}, RankSettings())
+    state = {f"model.{index}.{name}": torch.ones(1000) for name in ("weight", "bias")}
+    problems = []
+    saver.record_event = lambda event: problems.append(event.problem)
+    checkpoint.MAX_FILE_BYTES = 5000
+    checkpoint.MAX_SAVE_TRIES = 1
+
+    def fsync(code: int, has_failed: threading.Event, descriptor: int) -> None:
+        if code and threading.current_thread() is not saver._writer:
+            has_failed.set()
+            raise OSError(code, "")
+        assert not code or has_failed.wait(30)
+
+    for step, codes in enumerate([(0, 0), (0, errno.EIO), (errno.EIO, errno.EDQUOT), (0, 0)], 1):
+        with patch.object(os, "fsync", partial(fsync, codes[index], threading.Event())):
+            assert saver.save(step, state)
+            saver.wait(30)
+    return problems
+
+
+def test_ranks_agree_on_the_write_error_of_any_of_them(tmp_path: Path) -> None:
+    problems, _ = run_on_ranks(2, partial(save_with_errors_of_each_rank, tmp_path))
+    assert problems == ["", "[Errno 5] Input/output error", "[Errno 122] Disk quota exceeded", ""]
+    assert sorted(os.listdir(tmp_path / "checkpoint")) == ["step-1", "step-4"]
 
 
 def signal_last_rank_during_quorum_request(rank: Rank) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from pathlib import Path
+from typing import NamedTuple
 
 from launcher.common.events import read_events
 from launcher.common.events.event_types import BusyEvent, CommitEvent, ExitEvent, LaunchEvent, ProgressEvent
@@ -24,8 +25,13 @@ POLL_INTERVAL_SECONDS = 2.0
 TAIL_BYTES = 1 << 18
 
 
-def wait_for_steps_of_others(recorder: Recorder, stop_request: StopRequest) -> bool:
-    """Return True once another group has trained further, or False once none can. All ranks must call this.
+class CompletedStep(NamedTuple):
+    number: int
+    t: float
+
+
+def wait_for_steps_of_others(recorder: Recorder, stop_request: StopRequest) -> int:
+    """Return the step of another group once it has trained further, or 0 once none can. All ranks must call this.
 
     Only new steps count, because a group that has lost its node leaves no record of that. The wait for such a group
     ends when its replacement would have started.
@@ -35,39 +41,43 @@ def wait_for_steps_of_others(recorder: Recorder, stop_request: StopRequest) -> b
     with recorder.busy(DATA_RETRY):
         while True:
             training = _training_groups(recorder) if recorder.rank == 0 else {}
-            for replica, t in training.items():
-                step_times[replica].add(t)
+            for replica, step in training.items():
+                step_times[replica].add(step.t)
+            new_steps = [step.number for replica, step in training.items() if len(step_times[replica]) > REQUIRED_STEPS]
 
-            has_progress, may_progress, must_stop = max_over_ranks(
-                any(len(times) > REQUIRED_STEPS for times in step_times.values()),
+            new_step, may_progress, must_stop = max_over_ranks(
+                max(new_steps, default=0),
                 bool(training),
                 stop_request.is_set or time.monotonic() > deadline,
             )
-            if has_progress or must_stop or not may_progress:
-                return bool(has_progress)
+            if new_step or must_stop or not may_progress:
+                return new_step
             time.sleep(POLL_INTERVAL_SECONDS)
 
 
-def _training_groups(recorder: Recorder) -> dict[int, float]:
-    """Map each other group that appears to be training to the time of its latest step."""
+def _training_groups(recorder: Recorder) -> dict[int, CompletedStep]:
+    """Map each other group that appears to be training to its latest step."""
     if recorder.path is None:
         return {}
     run = RunDir(Path(recorder.path).parent)
     groups = {}
     with ignore_errors(OSError):  # Without the run directory, there is no evidence against this node.
         for replica in set(run.replicas_with_logs()) - {recorder.replica}:
-            if t := _latest_step_time(run.events(replica)):
-                groups[replica] = t
+            if step := _latest_step(run.events(replica)):
+                groups[replica] = step
     return groups
 
 
-def _latest_step_time(log: Path) -> float | None:
-    """Return when a group last completed a step, or None if it has exited or has failed to read its data since."""
-    latest = None
+def _latest_step(log: Path) -> CompletedStep | None:
+    """Return a group's latest step, or None if it has exited or has failed to read its data since."""
+    latest: CompletedStep | None = None
     for event in read_events(read_last_bytes(log, TAIL_BYTES)):
         match event:
-            case CommitEvent(committed=True) | ProgressEvent(titan_step=int()):
-                latest = event.t
+            case ProgressEvent(titan_step=int(step)):
+                latest = CompletedStep(step, event.t)
+            case CommitEvent(committed=True):  # LocalSGD and DiLoCo commit syncs, whose count is below the step.
+                previous = latest.number if latest else 0
+                latest = CompletedStep(max(previous, event.step + 1), event.t)
             case ExitEvent() | LaunchEvent():
                 latest = None
             case BusyEvent() if event.what == DATA_RETRY:

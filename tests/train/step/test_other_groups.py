@@ -77,7 +77,7 @@ def test_node_is_blamed_only_after_new_steps_of_another_group(tmp_path: Path, mo
         others = OtherGroups(tmp_path / str(seed), behaviors, step_seconds)
         monkeypatch.setattr(other_groups, "time", others)
 
-        is_blamed = other_groups.wait_for_steps_of_others(others.recorder, SimpleNamespace(is_set=False))
+        is_blamed = other_groups.wait_for_steps_of_others(others.recorder, SimpleNamespace(is_set=False)) > 0
 
         assert is_blamed == any(BEHAVIORS[each][1] for each in behaviors), f"seed {seed}"
         if is_blamed or not {"has lost its node", "fails every step"} & set(behaviors):
