@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import submitit
@@ -12,6 +13,8 @@ import submitit
 from launcher.common.errors import QueryError
 from launcher.jobs import api
 from launcher.jobs.api import Run
+from launcher.monitor.display.follow import print_status
+from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
@@ -143,6 +146,24 @@ def test_importing_launcher_defers_submit_dependencies_and_importing_submit_does
     code = (
         "import sys, launcher, launcher.cli.main\n"
         "assert not {'submitit', 'pydantic', 'rich', 'ssl'} & set(sys.modules)\n"
-        "from launcher import submit, find\nassert 'torch' not in sys.modules\n"
+        "from launcher import KitError, Run, UsageError, find, submit\nassert 'torch' not in sys.modules\n"
     )
     subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, timeout=60, check=True)
+
+
+def test_status_is_the_object_that_the_command_prints(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+    printed: list[str] = []
+    with Watcher.for_run(run, Slurm(fake_run)) as watcher:
+        print_status(watcher, echo=printed.append, as_json=True)
+    expected = json.loads(printed[0])
+    status = submitted_run.status()
+    assert status.keys() == expected.keys()
+    assert (status["verdict"], status["training"]) == (expected["verdict"], expected["training"])
+
+
+def test_flags_may_be_numbers_and_paths(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    submitted = []
+    monkeypatch.setattr(api, "submit_to_slurm", lambda settings, *_: submitted.append(settings.flags) or run)
+    flags = ["--optimizer.lr", 3e-4, "--training.steps", 20, "--training.dataset_path", Path("/data")]
+    api.submit(REPOSITORY / "configs/debug-cpu.toml", flags=flags, env={})
+    assert submitted[0][1::2] == ["0.0003", "20", "/data"]
