@@ -146,13 +146,13 @@ def test_advice_after_a_reboot_reconnects_every_run_without_another_outage(start
 
 
 def test_status_warns_about_an_edited_config_and_an_array_that_is_meant_as_a_sweep(start_cluster: StartCluster) -> None:
-    cluster = start_cluster(1, trainer=True, accounting=False)
+    cluster = start_cluster(2, trainer=True, accounting=False)
     cluster.run(f"cp $TFT_CONFIG ~/mine.toml; {LIGHTHOUSE_UP}")
     by_index = '"$@" --optimizer.lr "1e-$((3 + SLURM_ARRAY_TASK_ID))"'
     cluster.put("mine.sh", (REPOSITORY / JOB_SCRIPT).read_text().replace('"$@"', by_index))
-    run = sbatch(cluster, "--hold --array=0-1 ~/mine.sh ~/mine.toml --training.steps 3 --start-wait 1")
+    run = sbatch(cluster, "--hold --array=0-1 ~/mine.sh ~/mine.toml --training.steps 3")
     cluster.run(f"sleep 1; echo >>~/mine.toml; scontrol release {run.array_job_id}")
-    eventually(lambda: not cluster.queue(), 240, "both tasks end, one after the other", 2)
+    eventually(lambda: not cluster.queue(), 240, "both tasks end", 2)
 
     status = json.loads(cluster.run("launcher status --json", code=None))
 
