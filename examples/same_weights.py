@@ -111,7 +111,7 @@ while manager.current_step() < steps:
 
 digest = hashlib.sha256()
 for weight in weights:
-    digest.update(weight.full_tensor().detach().cpu().numpy())  # all ranks take part
+    digest.update(weight.full_tensor().detach().cpu().numpy().data)  # all ranks take part
 if rank == 0:
     print(f"fingerprint of the weights after step {steps}: {digest.hexdigest()[:16]}", flush=True)
 manager.shutdown()
