@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from collections import defaultdict
 from collections.abc import Sequence
 
 from benchmarks.support.results import format_table
@@ -15,7 +16,7 @@ from benchmarks.support.scaled_run import (
     LONG_STALL,
     NODE_DOWN,
     POWER_LOSS,
-    SAVE,
+    REBOOT_MINUTES,
     STALL,
     Event,
     Record,
@@ -31,7 +32,7 @@ FAILURE_SHARES = {
     NODE_DOWN.name: ASSUMED.broken / 2,
     POWER_LOSS.name: ASSUMED.broken / 2,
 }
-COLUMNS = KILL, HANG, NODE_DOWN, POWER_LOSS, STALL, LONG_STALL, SAVE, LONG_ABSENCE, LOGIN_NODE_LOSS, KILL_OVER_TCP
+COLUMNS = KILL, HANG, NODE_DOWN, POWER_LOSS, STALL, LONG_STALL, LONG_ABSENCE, LOGIN_NODE_LOSS, KILL_OVER_TCP
 
 
 def losses(records: Sequence[Record], system: str, event: str) -> list[float]:
@@ -57,20 +58,28 @@ def measured_table(records: Sequence[Record]) -> str:
     rows = [["", *(event.name for event in events)]]
     for system in (*COMPARED_SYSTEMS, TWO_NODE_GROUPS):
         cells = [format_losses(losses(records, system.name, event.name)) for event in events]
+        if LOGIN_NODE_LOSS in events and _stops_without_login_node(records, system.name):
+            cells[events.index(LOGIN_NODE_LOSS)] = "The whole outage"
         if any(cells):
             rows.append([system.name, *cells])
     return format_table(rows)
 
 
+def _stops_without_login_node(records: Sequence[Record], system: str) -> bool:
+    """Return True if a system lost at least the outage. The rest depends on which group reconnects first."""
+    return min(losses(records, system, LOGIN_NODE_LOSS.name), default=0) >= 60 * REBOOT_MINUTES
+
+
 def outage_table(records: Sequence[Record]) -> str:
     """Split the time lost to the long outage, for the systems that train smaller steps while a group is missing."""
     rows = [["", LONG_ABSENCE.name, "Missing node's share", "Software's share"]]
+    splits: defaultdict[str, list[tuple[float, float, float]]] = defaultdict(list)
     for record in records:
-        node_share = record["missing_group_seconds"].get(LONG_ABSENCE.name)
-        if node_share:
+        if node_share := record["missing_group_seconds"].get(LONG_ABSENCE.name):
             total = record["lost_seconds"][LONG_ABSENCE.name]
-            cells = [f"{seconds:z.0f} s" for seconds in (total, node_share, total - node_share)]
-            rows.append([record["system"], *cells])
+            splits[record["system"]].append((total, node_share, total - node_share))
+    for system, runs in splits.items():
+        rows.append([system, *map(format_losses, zip(*runs, strict=True))])
     return format_table(rows)
 
 

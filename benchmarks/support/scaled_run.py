@@ -199,7 +199,7 @@ class ScaledRun:
         victim = self.inject(event)
         steps = self.wait_for_full_steps(RECOVERED_STEPS, time.time(), victim if event.is_fatal else None)
         has_restarted = steps[-1].processes != before.processes
-        if event.is_harmless and has_restarted:
+        if event.is_harmless and has_restarted and not self.system.restarts_after_stall:
             raise RuntimeError(f"{self.system.name} restarted a rank after the harmless event {event.name!r}")
         repeated_steps = before.number - self._saved_step if has_restarted and self.system.rolls_back else 0
         lost = self.lost_seconds([step for step in steps if step.t >= before.t])

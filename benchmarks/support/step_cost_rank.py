@@ -86,8 +86,9 @@ def resize_model(workload: Workload) -> None:
 
     sizes = get_train_spec("llama3").model_args["debugmodel"]
     vars(sizes).update(dim=workload.dim, n_layers=workload.layers, n_heads=2, multiple_of=16)
-    # A layer has about 12 dim² weights. A bucket closes only after a whole tensor, so it exceeds the limit a little.
-    gradient_sum.BUCKET_NUMEL = int(11.3 * workload.dim**2 / workload.ranks / BUCKETS_PER_LAYER)
+    if workload.has_scaled_buckets:
+        # A layer has about 12 dim² weights. A bucket closes only after a whole tensor, so it exceeds the limit a bit.
+        gradient_sum.BUCKET_NUMEL = int(11.3 * workload.dim**2 / workload.ranks / BUCKETS_PER_LAYER)
     if workload.is_one_fsdp_unit:
         shard = parallelize.fully_shard
         parallelize.fully_shard = lambda part, **options: shard(part, **options) if hasattr(part, "layers") else None

@@ -30,6 +30,8 @@ class Workload(NamedTuple):
     seq_len: int
     is_one_fsdp_unit: bool = False
     """Whether FSDP shards the model as a whole. That saves CPU time in the passes, and changes nothing after them."""
+    has_scaled_buckets: bool = False
+    """Whether the gradient buckets shrink with the model, so that they are as many as with Llama 3.1 8B."""
     returns_freed_memory: bool = False
     """Whether freed tensors go back to the kernel. That is slower, but the resident memory then has no unused gaps."""
     micro_batches: int = 1
@@ -39,7 +41,7 @@ class Workload(NamedTuple):
 
 
 #: Has the 291 tensors of Llama 3.1 8B, so the host does the same work as with that model, but almost no arithmetic.
-MANY_TENSORS = Workload(dim=16, layers=32, seq_len=16, is_one_fsdp_unit=True)
+MANY_TENSORS = Workload(dim=16, layers=32, seq_len=16, is_one_fsdp_unit=True, has_scaled_buckets=True)
 #: Has 15 million parameters, so that copies of the gradients show in the time and in the memory.
 LARGE_TENSORS = Workload(dim=512, layers=4, seq_len=64)
 
