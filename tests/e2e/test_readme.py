@@ -26,12 +26,18 @@ from tests.support.privileges import (
 )
 from tests.support.slurm_training import PORT, LiveRun
 from tests.support.waiting import eventually
-from tests.support.wandb_server import API_KEY, ENTITY, WandbServer, isolated_environment
+from tests.support.wandb_server import API_KEY, WandbServer, isolated_environment
 from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.release
 #: The clone links to the tests' environment instead of installing its own, and the fake hub needs no login.
 OMITTED_COMMANDS = ("make setup && ", "hf auth login && ")
+#: Fits the real run into the sandbox.
+SMALLER_VALUES = {"--shards 70": "--shards 9", "--tasks 70": "--tasks 2", "0-7": "0-1", "steps 20000": "steps 3"}
+TINY_MODEL_FLAGS = (
+    "--model.flavor debugmodel --training.seq_len 16 --training.global_batch_size 2 --compile.no-enable "
+    "--training.mixed_precision_param float32"
+)
 
 
 def documented_scripts(page: str, heading: str) -> list[str]:
@@ -43,7 +49,9 @@ def documented_scripts(page: str, heading: str) -> list[str]:
 
 
 def readme_steps() -> list[str]:
-    return documented_scripts("README.md", "Train Llama 3.1 8B and lose a node")
+    """Return all of the README's bash blocks but the first, which runs the demo and these tests."""
+    headings = re.findall(r"(?m)^## (.*)", (REPOSITORY / "README.md").read_text())
+    return [script for heading in headings for script in documented_scripts("README.md", heading)]
 
 
 def run_in_shell(shell: Workspace, script: str, timeout: float) -> Workspace:
@@ -74,15 +82,22 @@ def stopped_sandbox() -> Iterator[Sandbox]:
     sandbox.down()
 
 
-@pytest.mark.timeout(300)
-def test_readme_downloads_provide_tokenizer_and_data_of_default_config(clone: Workspace, workspace: Workspace) -> None:
-    shard = gzip.compress(json.dumps({"text": "A document."}).encode() + b"\n")
-    files = {f"datasets/allenai/c4/resolve/main/en/c4-train.{n:05d}-of-01024.json.gz": shard for n in range(8)}
+@pytest.fixture
+def hub_url(workspace):
+    files = {}
+    for number in range(9):
+        lines = (json.dumps({"text": f"Document {line} of shard {number}."}) for line in range(200))
+        name = f"datasets/allenai/c4/resolve/main/en/c4-train.{number:05d}-of-01024.json.gz"
+        files[name] = gzip.compress("\n".join(lines).encode())
     tokenizer = workspace.root / "outputs" / "assets" / "debug" / "tokenizer"
-
     with fake_hub.serving(files) as hub:
         hub.add_model("meta-llama/Llama-3.1-8B", {file.name: file.read_bytes() for file in tokenizer.iterdir()})
-        run_in_shell(clone.with_env({"HF_ENDPOINT": f"http://127.0.0.1:{hub.server_port}"}), readme_steps()[0], 240)
+        yield f"http://127.0.0.1:{hub.server_port}"
+
+
+@pytest.mark.timeout(300)
+def test_readme_downloads_provide_tokenizer_and_data_of_default_config(clone: Workspace, hub_url: str) -> None:
+    run_in_shell(clone.with_env({"HF_ENDPOINT": hub_url}), readme_steps()[0], 240)
 
     config = tomllib.loads((clone.root / "configs" / "llama3.1-8b.toml").read_text())
     assert (clone.root / config["model"]["hf_assets_path"] / "tokenizer.json").is_file()
@@ -92,10 +107,12 @@ def test_readme_downloads_provide_tokenizer_and_data_of_default_config(clone: Wo
 @pytest.mark.slurm
 @pytest.mark.timeout(1800)
 def test_readme_workflow_recovers_from_node_loss_in_sandbox(
-    clone: Workspace, stopped_sandbox: Sandbox, wandb_server: WandbServer, tmp_path: Path
+    clone: Workspace, stopped_sandbox: Sandbox, wandb_server: WandbServer, hub_url: str, tmp_path: Path
 ) -> None:
     (setup,) = documented_scripts("docs/getting-started/tutorial.md", "Try the commands in a Slurm sandbox")
-    _, train, drill, resume_node, finish = readme_steps()
+    install, train, drill, resume_node, finish, real_run = readme_steps()
+    for value, smaller in SMALLER_VALUES.items():
+        real_run = real_run.replace(value, smaller)
     *start, follow = train.replace("WANDB_API_KEY=…", f"WANDB_API_KEY={API_KEY}").splitlines()
     log = tmp_path / "monitor.log"
     shell = clone.with_env(
@@ -103,9 +120,11 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
             **isolated_environment(wandb_server.url),
             "WANDB_X_FILE_STREAM_TRANSMIT_INTERVAL": "0.5",  # The default is 15 s.
             "TFT_LIGHTHOUSE_PORT": PORT,
+            "HF_ENDPOINT": hub_url,
         }
     )
     shell = run_in_shell(shell, setup.replace("sandbox up", f"sandbox up --dir {stopped_sandbox.folder}"), 300)
+    shell = run_in_shell(shell, f"{install}TFT_EXTRA_ARGS+=' --training.dataset c4'", 300)
 
     monitor = None
     try:
@@ -123,8 +142,14 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
         live_run.wait_for_full_quorum()
 
         run_in_shell(shell, resume_node, 60)
-        run_in_shell(shell, finish.replace("my-team", ENTITY), 300)
+        run_in_shell(shell, finish, 300)
         monitor.wait(timeout=120)
+        (controller,) = wandb_server.runs_of_type("controller")
+
+        run_in_shell(shell, f"TFT_EXTRA_ARGS='{TINY_MODEL_FLAGS}'\n{real_run}", 300)
+        (finished,) = eventually(
+            lambda: [run for run in shell.outputs.runs() if run.finished.exists()], 300, "the real run finishes"
+        )
     finally:
         if monitor:
             monitor.kill()
@@ -139,8 +164,10 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
     )
     assert (live_run.run.path / "report.html").is_file()
     assert list(live_run.run.path.glob("checkpoint/step-*/.metadata"))
+    assert finished.manifest().batch_schedule == "elastic"
+    for run, dataset in ((live_run.run, "c4"), (finished, "c4-long")):
+        assert [Path(each["path"]).name for each in run.manifest().datasets] == [dataset]
 
-    (controller,) = wandb_server.runs_of_type("controller")
     members = [count for count, _ in itertools.groupby(controller.values("tft/quorum_members"))]
     assert members[members.index(2) :][:3] == [2, 1, 2]
     assert wandb_server.panels()["Loss"]
