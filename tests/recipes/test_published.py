@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -90,6 +91,22 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     model.load(folder, weights_only=True)
     after = hf_weights.unique_weights(model.module)
     assert all(torch.equal(local_shard(after[name]), tensor) for name, tensor in before.items())
+
+
+@pytest.mark.parametrize("family", ["llama3", "qwen3", "deepseek_v3", "gpt_oss"])
+def test_export_lists_only_what_a_recipe_has_changed(
+    titan: Any, family: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("launcher.train.checkpoint.load", lambda *_: None)
+    config = titan.load_config(recipe_flags(f"{RECIPES}.{family}:{family}_debugmodel"))
+    assert "omitted_custom_code" not in titan.convert_to_hf(config, tmp_path)[1]
+
+    model = config.recipe.model
+    attention = model.layers[1].attention
+    attention.rope = replace(attention.rope, theta=123.0)
+    monkeypatch.setattr(model._owner, "forward", lambda *_: None)
+    omitted = titan.convert_to_hf(config, tmp_path)[1]["omitted_custom_code"]
+    assert omitted == [f"{model._owner.__name__}.forward", "the layers' different rope settings"]
 
 
 def test_export_error_names_unsupported_model_family(titan: Any, tmp_path: Path) -> None:

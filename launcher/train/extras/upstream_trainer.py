@@ -17,6 +17,7 @@ from launcher.config.config_type import JobConfig
 from launcher.train.models import model_extensions
 from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.titan import device_mesh
+from launcher.train.titan.config import model_arguments
 from launcher.train.titan.titan_model import TitanModel
 
 
@@ -50,9 +51,7 @@ class UpstreamTrainer(train.Trainer):
     @train_spec.setter
     def train_spec(self, spec: Any) -> None:
         model = self.job_config.model
-        sizes = spec.model_args[model.flavor]
-        if model.name == "llama3":
-            sizes = model_extensions.with_sizes(sizes, model.sizes)
+        sizes = model_arguments(self.job_config, spec)
         is_tied = getattr(sizes, "enable_weight_tying", False)
         self._spec = dataclasses.replace(
             spec,

@@ -48,13 +48,14 @@ def with_sizes(arguments: Any, sizes: Any) -> Any:
         if value is not None:
             target = resized.rope_scaling_args if hasattr(resized.rope_scaling_args, titan_name) else resized
             setattr(target, titan_name, value)
-    _check_sizes(resized)
+    if sizes != type(sizes)():  # A user's model may have other rules for its own flavors.
+        _check_sizes(resized)
 
     if sizes.hidden_dim is not None:
         # torchtitan derives the hidden size from dim and rounds it up to multiple_of. Make it round up to hidden_dim.
         resized.multiple_of = sizes.hidden_dim
         resized.ffn_dim_multiplier = 0.5 * sizes.hidden_dim / int(2 * 4 * resized.dim / 3)
-    resized.enable_weight_tying = sizes.tied_embeddings
+    resized.enable_weight_tying = sizes.tied_embeddings or getattr(arguments, "enable_weight_tying", False)
     return resized
 
 

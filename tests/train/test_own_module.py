@@ -1,0 +1,103 @@
+"""The check before a submission finds the mistakes in a user's module, and tolerates what only the nodes have."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.common.errors import UsageError
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.config.titan_config import parse_job_config
+from tests.support.short_training import CONFIG
+
+pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
+Check = Callable[..., dict[str, Any]]
+
+MODEL = """from torchtitan.models.llama3 import Transformer
+from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
+class Mine(Transformer):
+    def forward(self, tokens):
+        return {}(super().forward(tokens))
+if torch.cuda.is_available():
+    from only_on_nodes import kernel
+register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), model_cls=Mine))
+"""
+
+
+@pytest.fixture
+def check(cpu: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Check]:
+    """Provide a function that checks a module whose text starts in line 2."""
+    import torch.distributed as dist
+
+    from launcher.train.titan.model_rules import check_model
+
+    monkeypatch.setattr("torchtitan.protocols.train_spec._extra_train_specs", {})
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/needs_hardware.py").write_text("raise RuntimeError('no device')")
+
+    def check(text: str, *flags: str) -> dict[str, Any]:
+        (tmp_path / "own_module.py").write_text(f"import dataclasses, os, torch\n{text}")
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.syspath_prepend(tmp_path / "site-packages")
+        common = f"--job.config_file={CONFIG}", "--experimental.custom_import=own_module", "--model.sizes.n_layers=1"
+        return check_model([*common, *flags], RankSettings.from_env(), gpu="")
+
+    dist.init_process_group("fake", rank=0, world_size=2)
+    yield check
+    dist.destroy_process_group()
+    sys.modules.pop("own_module", None)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_mistake"),
+    [
+        ("def broken(:", True),
+        ("torch.nn.Linaer", True),
+        ("torch.nn.Linear(-1, 1)", True),
+        ("undefined", True),
+        ("from torch.nn import Linaer", True),
+        ("import torchtitan.modles", True),
+        ("import only_on_nodes", False),
+        ("import needs_hardware", False),
+        ("open('/only/on/nodes')", False),
+        ("torch.cuda.get_device_capability(99)", False),
+        ("os.environ['ONLY_ON_NODES']", False),
+    ],
+)
+def test_failed_import_has_its_line(check: Check, tmp_path: Path, line: str, is_mistake: bool) -> None:
+    result = check(line)
+    assert result["problems"][0].startswith(f"{tmp_path}/own_module.py:2: ")
+    assert result["is_loaded"] == is_mistake
+
+
+@pytest.mark.parametrize(
+    ("function", "is_error", "is_warning"),
+    [
+        ("torch.tanh", False, False),
+        ("torch.Tensor.numpy", False, False),
+        ("tanh", True, False),
+        ("torch.tahn", True, False),
+        ("self.cap", False, True),
+        ("kernel", False, True),
+    ],
+)
+def test_typo_in_forward_is_rejected_if_certain(check: Check, function: str, is_error: bool, is_warning: bool) -> None:
+    result = check(MODEL.format(function), "--model.name=mine")
+    assert ["own_module.py:6: " in problem for problem in result["problems"]] == [True] * is_error
+    assert ("own_module.py:6: " in result["note"]) == is_warning
+
+
+def test_sizes_apply_to_any_model_with_the_arguments_of_llama(check: Check) -> None:
+    assert check(MODEL.format(""), "--model.name=mine", "--model.sizes.dim=32")["tensors"]["norm.weight"] == [32]
+    assert "not to qwen3" in check("", "--model.name=qwen3")["problems"][0]
+
+
+def test_error_in_module_with_own_flags_has_its_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "own_flags.py").write_text("import dataclasses\ndataclasses.feild")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(UsageError, match=r"own_flags\.py:2: AttributeError"):
+        parse_job_config(CONFIG, ["--job.custom_config_module=own_flags"])
