@@ -1,4 +1,4 @@
-"""A custom model, the Muon optimizer and an extra metric for the built-in trainer.
+"""A custom model, the Muon optimizer, a loss term, a metric and sample text for the built-in trainer.
 
     launcher submit --replicas 2 -- --experimental.custom_import examples.my_training --model.name capped_llama
 
@@ -12,9 +12,12 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from tokenizers import Tokenizer
 from torch import nn
 from torch.distributed.tensor import DTensor, distribute_tensor
+from torchtitan.components.loss import LossFunction, build_cross_entropy_loss
 from torchtitan.components.optimizer import OptimizersContainer
+from torchtitan.config import JobConfig
 from torchtitan.config.job_config import Optimizer as OptimizerConfig
 from torchtitan.models.llama3 import Transformer
 from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
@@ -96,9 +99,24 @@ def build_muon(parts: list[nn.Module], config: OptimizerConfig, *_: object) -> O
     return OptimizersContainer(parts, Muon, {"matrices": matrices, "momentum": 0.95, **options})
 
 
-register_train_spec(
-    "capped_llama", replace(get_train_spec("llama3"), model_cls=CappedLlama, build_optimizers_fn=build_muon)
+def build_loss(config: JobConfig, **_: object) -> LossFunction:
+    cross_entropy = build_cross_entropy_loss(config)
+    weight = getattr(config.training, "z_loss", 0.0)  # my_flags.py defines this flag.
+
+    def with_z_loss(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        z_loss = logits.float().logsumexp(-1).square().sum()
+        return torch.add(cross_entropy(logits, labels), weight * z_loss)
+
+    return with_z_loss if weight else cross_entropy
+
+
+spec = replace(
+    get_train_spec("llama3"),
+    model_cls=CappedLlama,
+    build_optimizers_fn=build_muon,
+    build_loss_fn=build_loss,
 )
+register_train_spec("capped_llama", spec)
 
 
 @after_step
@@ -106,3 +124,18 @@ def log_weight_norm(step: CommittedStep) -> dict[str, float]:
     """Return the norm of all weights or, in a pipeline, of this rank's stages."""
     norms = [gather(weight.norm()) for part in step.model_parts for weight in part.parameters()]
     return {"weight_norm": float(torch.stack(norms).norm())}
+
+
+@after_step
+def print_sample(step: CommittedStep) -> None:
+    """Continue a prompt. Every rank must run the model, because each holds a shard of it."""
+    degrees = step.config.parallelism
+    if max(degrees.pipeline_parallel_degree, degrees.tensor_parallel_degree, degrees.context_parallel_degree) > 1:
+        return  # Such a model needs its inputs split among the ranks.
+    (model,) = step.model_parts
+    tokenizer = Tokenizer.from_file(f"{step.config.model.hf_assets_path}/tokenizer.json")
+    tokens = torch.tensor([tokenizer.encode("The").ids], device=next(model.parameters()).device)
+    for _ in range(8):
+        probabilities = model(tokens)[:, -1].float().softmax(-1)
+        tokens = torch.cat([tokens, probabilities.multinomial(1)], dim=1)
+    print(f"sample after step {step.step}: {tokenizer.decode(tokens[0].tolist())!r}")
