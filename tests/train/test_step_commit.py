@@ -10,7 +10,7 @@ from launcher.data.step_layout import plan_layout
 from launcher.train.quorum.step_messages import InterGroupMessage, StepRequests
 from tests.support.quorum import FakeManager
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 
 
 @pytest.mark.parametrize(("own_loss", "other_mean", "expected"), [(100, 300.0, 400), (100, 500.0, 500), (-1, -8.0, -4)])
