@@ -88,6 +88,7 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
         return next(line for line in run_preflight(**options).log_lines if line.startswith("memory:"))
 
     assert memory_message(62) == "memory: about 62 of the 79 GiB per GPU (calculated)"
+    assert memory_message(0).startswith("memory: not estimated for this model and parallelism: try")
     assert "100 of the 140 GiB" in memory_message(100, gpu_type="nvidia_h200")
     assert "about 100 GiB" in memory_message(100, gpu_type="a100"), "the A100 exists with two memory sizes"
     assert memory_message(100).endswith(
@@ -120,8 +121,9 @@ def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() 
             "reproducibility: the run is not bit-reproducible, and the check for silent data corruption is off: "
             "`-- --debug.deterministic` enables both, but may slow down the steps"
         ),
+        "memory: not estimated for this model and parallelism: try a few steps first (docs/guides/models.md)",
         (
-            "these settings have no effect in the built-in trainer: profiling.enable_profiling "
+            "warning: these settings have no effect in the built-in trainer: profiling.enable_profiling "
             f"(use `{LAUNCHER} profile` to trace a rank)"
         ),
     )
@@ -227,7 +229,8 @@ def test_model_load_error_is_fatal_in_preflight_unless_custom_import_is_set_and_
     """The module may need libraries that only the compute nodes have."""
     check_result = ModelCheckResult(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
     monkeypatch.setattr(checks, "run_model_check", lambda *args: check_result)
-    assert check_result.problems[0] in run_preflight("--experimental.custom_import=mine").messages
+    note = f"the model was not checked, because mine cannot be imported here: {check_result.problems[0]}"
+    assert note in run_preflight("--experimental.custom_import=mine").messages
     with pytest.raises(UsageError, match="libcuda"):
         run_preflight()
 
@@ -256,7 +259,7 @@ def test_preflight_lists_settings_without_effect() -> None:
         file.write('[job]\ndump_folder = "mine"\n')
     lines = run_preflight("--fault_tolerance.sync_steps=7", "--training.gc_freq=5").messages
     assert (
-        "these settings have no effect in the built-in trainer: "
+        "warning: these settings have no effect in the built-in trainer: "
         "job.dump_folder (runs are stored in the --outputs directory), "
         "training.gc_freq, fault_tolerance.sync_steps (not used by method hsdp)"
     ) in lines
@@ -393,7 +396,7 @@ def test_float8_gets_compile_hint_and_its_all_gather_is_rejected_with_scaling_re
         "--quantize.linear.float8.enable_fsdp_float8_all_gather",
         "--quantize.linear.float8.recipe_name=rowwise",
     )
-    hint = "float8 and mxfp8 speed up only a compiled model: add --compile.enable"
+    hint = "warning: float8 and mxfp8 speed up only a compiled model: add --compile.enable"
     assert hint in run_preflight(fsdp, container="image.sif").messages
     assert hint not in run_preflight(recipe, "--compile.enable", container="image.sif").messages
     with pytest.raises(UsageError, match="all_gather cannot be used with a recipe_name"):
@@ -514,7 +517,7 @@ class TestMethods:
             "--fault_tolerance.sync_steps=20",
             "--fault_tolerance.semi_sync_method=diloco",
         )
-        assert (training.sync_every, len(training.log_lines)) == (20, 7)
+        assert (training.sync_every, len(training.log_lines)) == (20, 8)
 
     def test_config_file_selects_semi_sync_method_and_must_match_method_option(self) -> None:
         with Path("c.toml").open("a") as file:
