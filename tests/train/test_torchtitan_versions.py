@@ -1,5 +1,8 @@
 """An unsupported version of torchtitan gets one error line instead of a failed import."""
 
+import subprocess
+import sys
+
 import pytest
 
 from launcher.common.protocol.exit_causes import RankExit
@@ -7,6 +10,7 @@ from launcher.config import recipes
 from launcher.config.settings import Settings
 from launcher.preflight.torchtitan_check import run_model_check
 from launcher.train import trainer
+from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.torch
 
@@ -14,7 +18,7 @@ pytestmark = pytest.mark.torch
 def install(folder, version):
     """Create the files that identify a torchtitan without TOML configs, as `pip install --target` does."""
     (folder / "torchtitan").mkdir(exist_ok=True)
-    (folder / "torchtitan" / "__init__.py").touch()
+    (folder / "torchtitan" / "__init__.py").write_text(f"__version__ = {version!r}")
     metadata = folder / f"torchtitan-{version}.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text(f"Name: torchtitan\nVersion: {version}\n")
@@ -34,3 +38,11 @@ def test_recipe_is_rejected_after_an_upgrade_of_its_torchtitan(tmp_path, monkeyp
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     with pytest.raises(RankExit, match=r"recipes need torchtitan 0\.4, but .* contains 0\.5\.0"):
         trainer.load_titan4("cpu")
+
+
+def test_example_for_torchtitans_own_program_names_its_version_before_an_import_fails(tmp_path, monkeypatch):
+    install(tmp_path, "0.5.0")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    command = sys.executable, "-c", "import examples.torchft_recipes"
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=False)
+    assert result.stderr.startswith("error: examples.torchft_recipes needs torchtitan 0.4; run")
