@@ -17,7 +17,8 @@ from tests.support.workspace import Workspace
 GIB = 1 << 30
 H100_BYTES = 81081 << 20
 FAST_CONFIG = "llama3.1-8b-fast.toml"
-CONFIGS = sorted({path.name for path in (REPOSITORY / "configs").glob("llama*.toml")} - {FAST_CONFIG})
+LARGE_CONFIG = "llama3.1-70b.toml"
+CONFIGS = sorted({path.name for path in (REPOSITORY / "configs").glob("llama*.toml")} - {FAST_CONFIG, LARGE_CONFIG})
 NO_CHECKPOINTING = "--activation_checkpoint.mode=none"
 
 
@@ -30,19 +31,25 @@ def config_flags(config):
     return f"--job.config_file=configs/{name}", "--fault_tolerance.enable", *flags
 
 
-def estimate_bytes(workspace, config, groups):
-    check = "-m", "launcher.train.model_check", "8", "h100", *config_flags(config)
+def require_packages(shell, config):
+    if "float8" in config and shell.env["TFT_ENV"].endswith("recipes"):
+        pytest.skip("the recipe environment has no torchao")
+
+
+def estimate_bytes(workspace, config, groups, ranks=8):
+    check = "-m", "launcher.train.model_check", str(ranks), "h100", *config_flags(config)
     output = workspace.with_env(rank_variables(groups)).sh(sys.executable, *check, timeout=300)
     estimate = json.loads(output.splitlines()[-1])["gpu_memory"]
     print(f"\nGiB of {config}, {groups} groups: estimate {estimate / GIB:.1f}")
     return estimate
 
 
-def measure_bytes(shell, config, groups):
+def measure_bytes(shell, config, groups, ranks=8):
     """Return the peak of all phases, including the assumed memory of the libraries."""
     from launcher.train.models.memory_estimate import GPU_LIBRARY_BYTES
 
-    rank = shell.with_env(rank_variables(groups) | GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
+    sizes = {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": "8", "GROUP_WORLD_SIZE": str(ranks // 8)}
+    rank = shell.with_env(rank_variables(groups) | sizes | GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
     output = rank.sh("python", "-m", "tests.cuda.memory_peaks", *config_flags(config), timeout=900)
     (line,) = re.findall(r"(?m)^peaks: (.*)", output)
     peaks = json.loads(line)
@@ -62,9 +69,7 @@ def measure_bytes(shell, config, groups):
 def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
     lone_shell: Workspace, workspace: Workspace, config: str, groups: int
 ) -> None:
-    if "float8" in config and lone_shell.env["TFT_ENV"].endswith("recipes"):
-        pytest.skip("the recipe environment has no torchao")
-
+    require_packages(lone_shell, config)
     estimate = estimate_bytes(workspace, config, groups)
     needed = measure_bytes(lone_shell, config, groups)
     assert estimate / 2 < needed <= estimate
@@ -77,11 +82,21 @@ def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
     [
         (FAST_CONFIG, 2),
         (FAST_CONFIG, 8),
+        (f"llama3.1-8b-float8.toml {NO_CHECKPOINTING}", 2),
         (f"llama3.2-1b.toml {NO_CHECKPOINTING} --compile.enable", 2),
         (f"llama3.2-3b.toml {NO_CHECKPOINTING} --compile.enable", 2),
     ],
 )
 def test_compiled_model_without_checkpointing_fits_h100_and_the_plan_accepts_it(lone_shell, workspace, config, groups):
-    assert estimate_bytes(workspace, config, groups) <= H100_BYTES
-    assert measure_bytes(lone_shell, config, groups) <= H100_BYTES
+    require_packages(lone_shell, config)
+    estimate = estimate_bytes(workspace, config, groups)
+    assert estimate / 2 < measure_bytes(lone_shell, config, groups) <= estimate <= H100_BYTES
     assert list(Path(lone_shell.env["TORCHINDUCTOR_CACHE_DIR"]).rglob("*.cubin")), "Triton built no kernel"
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("groups", [32, 16])
+def test_70b_config_fits_eight_nodes_if_half_of_the_groups_are_lost_or_never_started(lone_shell, workspace, groups):
+    shell = lone_shell.with_env({"FEWEST_GROUPS": str(groups // 2)})
+    estimate = estimate_bytes(workspace, LARGE_CONFIG, groups, ranks=64)
+    assert estimate / 2 < measure_bytes(shell, LARGE_CONFIG, groups, ranks=64) <= estimate <= H100_BYTES
