@@ -96,7 +96,7 @@ def test_killed_group_heals_although_callbacks_run_the_model(workspace: Workspac
         run = terminal.run()
         assert "verdict: PASSED" in workspace.launcher("drill", "kill-rank", run.name, "--yes", timeout=200)
     assert "mean_logit = " in run.log(1, "out").read_text()
-    assert {len(hashes) for hashes in recorded_results(run)["hash"].values()} == {1}
+    assert {len(hashes) for hashes in recorded_results(run)["hash"].values()} == {2}, "one hash per shard"
 
 
 @pytest.mark.release

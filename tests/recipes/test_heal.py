@@ -33,5 +33,5 @@ def test_killed_group_of_recipe_heals_to_same_weights(workspace: Workspace, tmp_
     finally:
         terminal.process.send_signal(signal.SIGINT)
         terminal.wait_for_exit(120)
-    assert {len(hashes) for hashes in recorded_results(run)["hash"].values()} == {1}
+    assert {len(hashes) for hashes in recorded_results(run)["hash"].values()} == {2}, "one hash per shard"
     assert "mean_logit = " in run.log(1, "out").read_text()
