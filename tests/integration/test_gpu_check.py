@@ -72,6 +72,7 @@ def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affe
     assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
     assert "both replica groups have the same weights after the heal" in report
     assert len(re.findall(r"llama3.1-8b(-fast)?.toml \| [\d,]+ \| \d+% \| \d+ of \d+ GiB", report)) == 2
+    assert "match the eager model's in all" in report
     assert "**None of 4 checks failed**" in report
     assert not Outputs(tmp_path).gpu_check_result.exists(), "a small check must not affect later runs"
     assert not Outputs(tmp_path).runs(), "the check's runs must not become the user's latest run"
