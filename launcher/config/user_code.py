@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ast
+import linecache
 import os
-import re
+import symtable
 import sys
 import sysconfig
 import traceback
+from types import ModuleType
 
 from launcher.common.package_copy import PACKAGE_DIR
 from launcher.config.recipes import TITAN4_DIR
@@ -16,8 +19,6 @@ INSTALLED_PREFIXES = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdli
 INSTALLED_DIR_NAMES = ("/site-packages/", "/dist-packages/")
 #: Packages that have the same contents on the login node and on the compute nodes.
 COMMON_PACKAGES = {"launcher", "torch", "torchft", "torchtitan", "tyro", *sys.stdlib_module_names}
-#: Matches a message or a line of code that involves a GPU or a rank's environment variables.
-NODE_RESOURCE = re.compile("cuda|gpu|nvidia|nccl|driver|environ|getenv", re.IGNORECASE)
 
 
 def is_user_file(path: str) -> bool:
@@ -49,23 +50,36 @@ def describe_user_error(error: BaseException) -> str:
     return f"{location}: {type(error).__name__}: {message}" if location else ""
 
 
-def may_import_on_nodes(error: BaseException) -> bool:
-    """Return whether a user's module may have failed to import only because this machine is not a compute node."""
+def is_certain_mistake(error: BaseException) -> bool:
+    """Return whether ``error`` is a typo. Any other error may occur only because this is not a compute node."""
     frames = traceback.extract_tb(error.__traceback__)
     imported_files = [frame.filename for frame in frames if frame.name == "<module>"]
     is_in_dependency = len(imported_files) > 1 and not is_user_file(imported_files[-1])
-    if is_in_dependency or isinstance(error, OSError):
-        return True
+    is_in_fallback = error.__context__ is not None and not error.__suppress_context__
+    if is_in_dependency or is_in_fallback:
+        return False
+    if isinstance(error, NameError):
+        return _is_undefined_name(error)
+    if isinstance(error, AttributeError):
+        return type(error.obj) is ModuleType and _is_common_module(error.obj.__name__)
     if isinstance(error, ImportError):
-        return not _is_misspelled_import(error)
-    if isinstance(error, SyntaxError | NameError):
-        return False
-    return any(NODE_RESOURCE.search(text) for text in (str(error), *(frame.line or "" for frame in frames)))
+        return _is_common_module(error.name or "")
+    return isinstance(error, SyntaxError) and (error.filename or "").endswith(".py")
 
 
-def _is_misspelled_import(error: ImportError) -> bool:
-    """Return whether the missing name belongs to a package of which the nodes have the same copy."""
-    package = sys.modules.get((error.name or "").partition(".")[0])
-    if package is None:
+def _is_common_module(name: str) -> bool:
+    package = name.partition(".")[0]
+    return package in COMMON_PACKAGES and package in sys.modules
+
+
+def _is_undefined_name(error: NameError) -> bool:
+    """Return whether no line of the file can define the missing name, including lines that run only on the nodes."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    file = frame.f_code.co_filename
+    source = "".join(linecache.getlines(file))
+    if not source or error.name is None or error.name in frame.f_code.co_freevars:
         return False
-    return package.__name__ in COMMON_PACKAGES or is_user_file(getattr(package, "__file__", None) or "")
+    has_star_import = any(isinstance(node, ast.alias) and node.name == "*" for node in ast.walk(ast.parse(source)))
+    symbols = symtable.symtable(source, file, "exec").get_symbols()
+    defined_names = {symbol.get_name() for symbol in symbols if symbol.is_local() or symbol.is_declared_global()}
+    return not has_star_import and error.name not in defined_names

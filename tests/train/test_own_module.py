@@ -26,6 +26,7 @@ if torch.cuda.is_available():
     from only_on_nodes import kernel
 register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), model_cls=Mine))
 """
+GUARDED_IMPORT = "try: from only_on_nodes import kernel\nexcept ImportError:"
 
 
 @pytest.fixture
@@ -53,11 +54,10 @@ def check(cpu: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 
 
 @pytest.mark.parametrize(
-    ("line", "is_mistake"),
+    ("text", "is_mistake"),
     [
         ("def broken(:", True),
         ("torch.nn.Linaer", True),
-        ("torch.nn.Linear(-1, 1)", True),
         ("undefined", True),
         ("from torch.nn import Linaer", True),
         ("import torchtitan.modles", True),
@@ -66,11 +66,20 @@ def check(cpu: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
         ("open('/only/on/nodes')", False),
         ("torch.cuda.get_device_capability(99)", False),
         ("os.environ['ONLY_ON_NODES']", False),
+        ("size = os.environ.get('ONLY_ON_NODES', -1)\ntorch.nn.Linear(int(size), 1)", False),
+        ("code = os.environ.get('ONLY_ON_NODES', '')\neval(code)", False),
+        (f"{GUARDED_IMPORT} raise RuntimeError('install it')", False),
+        (f"{GUARDED_IMPORT} raise SystemExit('install it')", False),
+        (f"{GUARDED_IMPORT} undefined", False),
+        (f"{GUARDED_IMPORT} pass\nkernel", False),
+        (f"{GUARDED_IMPORT} pass\nkernle", True),
+        (f"{GUARDED_IMPORT} kernel = None\nkernel.apply", False),
+        ("def load(): global kernel; import kernel\nkernel", False),
     ],
 )
-def test_failed_import_has_its_line(check: Check, tmp_path: Path, line: str, is_mistake: bool) -> None:
-    result = check(line)
-    assert result["problems"][0].startswith(f"{tmp_path}/own_module.py:2: ")
+def test_failed_import_has_its_line(check: Check, tmp_path: Path, text: str, is_mistake: bool) -> None:
+    result = check(text)
+    assert result["problems"][0].startswith(f"{tmp_path}/own_module.py:{1 + len(text.splitlines())}: ")
     assert result["is_loaded"] == is_mistake
 
 
@@ -89,6 +98,12 @@ def test_typo_in_forward_is_rejected_if_certain(check: Check, function: str, is_
     result = check(MODEL.format(function), "--model.name=mine")
     assert ["own_module.py:6: " in problem for problem in result["problems"]] == [True] * is_error
     assert ("own_module.py:6: " in result["note"]) == is_warning
+
+
+def test_name_that_a_star_import_may_define_is_only_a_warning(check: Check) -> None:
+    result = check(MODEL.format("kernel").replace("import kernel", "import *"), "--model.name=mine")
+    assert not result["problems"]
+    assert "own_module.py:6: NameError" in result["note"]
 
 
 def test_sizes_apply_to_any_model_with_the_arguments_of_llama(check: Check) -> None:

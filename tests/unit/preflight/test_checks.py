@@ -229,7 +229,7 @@ def test_model_load_error_is_fatal_in_preflight_unless_custom_import_is_set_and_
     """The module may need libraries that only the compute nodes have."""
     check_result = ModelCheckResult(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
     monkeypatch.setattr(checks, "run_model_check", lambda *args: check_result)
-    note = f"the model was not checked, because mine cannot be imported here: {check_result.problems[0]}"
+    note = f"warning: the model was not checked, because mine cannot be imported here: {check_result.problems[0]}"
     assert note in run_preflight("--experimental.custom_import=mine").messages
     with pytest.raises(UsageError, match="libcuda"):
         run_preflight()
