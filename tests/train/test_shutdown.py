@@ -142,3 +142,41 @@ def test_group_that_loses_its_mount_saves_unless_a_training_group_is_ahead(
     assert stop.value.exit_info.cause is Cause.UNFIT_NODE
     latest_state = 8 if method == "diloco" else 10
     assert saved_steps(tmp_path)[-1:] == ([latest_state] if must_save else [])
+
+
+def become_third_member(group, method, monkeypatch):
+    if method in SEMI_SYNC:
+        group.membership.manager.groups, group.membership.manager.rank = 3, 2
+    else:  # A share of the batch would need real peers, so the group trains alone until it leaves.
+        manager = group.membership.manager
+        monkeypatch.setattr(manager, "shutdown", lambda wait: setattr(manager, "participating_rank", lambda: 2))
+
+
+@pytest.mark.parametrize("is_saved_by_first", [False, True], ids=["only holder", "first group saves"])
+def test_third_group_without_data_saves_unless_the_first_does(group, tmp_path, monkeypatch, method, is_saved_by_first):
+    def lose_data():
+        if is_saved_by_first:
+            monkeypatch.setattr(group.shutdown.saves, "latest_step", lambda: 8 if method in SEMI_SYNC else 10)
+        (tmp_path / "data" / "tokens.bin").unlink()
+        group.batches.read(10, 0)
+
+    become_third_member(group, method, monkeypatch)
+    monkeypatch.setattr(token_reader, "READ_TIMEOUT_SECONDS", -1.0)
+    monkeypatch.setattr("launcher.train.step.save_schedule.LAST_GROUP_TIMEOUT_SECONDS", -1.0)
+    after_step(group, 10, lose_data)
+
+    with pytest.raises(RankExit):
+        group.run()
+
+    latest_state = 8 if method == "diloco" else 10
+    assert (latest_state in saved_steps(tmp_path)) != is_saved_by_first
+
+
+def test_third_group_of_a_cancelled_run_saves_if_it_is_cut_off(group, tmp_path, monkeypatch, method):
+    become_third_member(group, method, monkeypatch)
+    monkeypatch.setattr("launcher.train.extras.semi_sync.run_is_cancelled", lambda settings: True)
+    after_step(group, 10, group.membership.cut_off)
+
+    group.run()
+
+    assert saved_steps(tmp_path)[-1] == (8 if method == "diloco" else 10)
