@@ -28,7 +28,7 @@ def find_suspicious_values(config: JobConfig) -> Iterator[str]:
     if config.training.max_norm == math.inf:
         yield "warning: gradients are not clipped, because training.max_norm is not a positive, finite number"
     if config.validation.enable and config.validation.freq > config.training.steps:
-        yield f"warning: the run ends before its first validation: validation.freq is {config.validation.freq} steps"
+        yield f"warning: no intermediate weights are validated: validation.freq is {config.validation.freq} steps"
 
 
 def _learning_rate_warnings(config: JobConfig) -> Iterator[str]:

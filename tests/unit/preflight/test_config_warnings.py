@@ -20,6 +20,7 @@ def test_suspicious_warmup_and_gradient_clipping_values_produce_warnings() -> No
         "the schedule continues beyond this run"
     )
     assert "not clipped" in warnings_for("--lr_scheduler.warmup_steps=10", "--training.max_norm=inf")
+    assert "no intermediate weights are validated" in warnings_for("--validation.enable", "--validation.freq=101")
 
 
 def test_bfloat16_weights_produce_warning() -> None:
