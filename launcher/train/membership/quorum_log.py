@@ -8,23 +8,29 @@ from launcher.train.membership.heal import plan_waves
 
 
 def describe_quorum_change(
-    previous_ids: Sequence[str], replica_ids: Sequence[str], source_by_receiver: Mapping[int, int], *, is_planned: bool
+    previous_ids: Sequence[str],
+    replica_ids: Sequence[str],
+    source_by_receiver: Mapping[int, int],
+    *,
+    leaving_ids: Collection[str],
 ) -> list[str]:
     """Return one line for each loss, join and heal. A restarted group has a new ID, so it is both lost and joins.
 
     Args:
         previous_ids: The members of this group's previous quorum, if it had one.
         source_by_receiver: The heals, as indices into ``replica_ids``.
-        is_planned: Whether a member of the previous quorum announced that it would leave.
+        leaving_ids: The groups that announced that they would leave.
     """
     members = f"the quorum has {_name_groups(replica_ids)}"
-    lost = set(previous_ids) - set(replica_ids)
+    missing = set(previous_ids) - set(replica_ids)
+    left = missing & set(leaving_ids)
+    lost = missing - left
     joined = set(replica_ids) - set(previous_ids)
 
     lines = []
-    if lost and is_planned:
-        lines.append(f"{_name_groups(lost)} left; {members}")
-    elif lost:
+    if left:
+        lines.append(f"{_name_groups(left)} left; {members}")
+    if lost:
         lines.append(f"lost {_name_groups(lost)}; {members}")
     if joined:
         lines.append(f"{_name_groups(joined) if previous_ids else 'this group'} joined; {members}")

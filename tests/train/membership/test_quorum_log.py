@@ -9,14 +9,14 @@ from launcher.train.membership.quorum_log import describe_quorum_change
 pytestmark = pytest.mark.torch
 
 
-def describe(previous: str, current: str, heals: dict[int, int], *, is_planned: bool = False) -> list[str]:
+def describe(previous: str, current: str, heals: dict[int, int], *, leaving: str = "") -> list[str]:
     before, after = ([f"replica_{member}" for member in members.split()] for members in (previous, current))
-    return describe_quorum_change(before, after, heals, is_planned=is_planned)
+    return describe_quorum_change(before, after, heals, leaving_ids=[f"replica_{member}" for member in leaving.split()])
 
 
 def test_loss_and_planned_exit_name_the_groups_and_an_unchanged_quorum_has_no_line() -> None:
     assert describe("0:a 10:a 2:a", "0:a", {}) == ["lost replicas 2, 10; the quorum has replica 0"]
-    assert describe("0:a 1:a 2:a", "1:a 2:a", {}, is_planned=True) == ["replica 0 left; the quorum has replicas 1, 2"]
+    assert describe("0:a 1:a 2:a", "1:a 2:a", {}, leaving="0:a") == ["replica 0 left; the quorum has replicas 1, 2"]
     assert describe("0:a 1:a", "0:a 1:a", {}) == []
 
 
