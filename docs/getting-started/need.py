@@ -87,11 +87,11 @@ def print_losses(gpus: list[int], assumed: Assumptions) -> None:
 
 def print_break_even(assumed: Assumptions) -> None:
     """Print the sizes from which replica groups lose less than each peer, on InfiniBand."""
-    print("| Batch | A node takes | Against a requeue script | Against NVRx |", "|---" * 4 + "|", sep="\n")
+    print("| Batch | Wait for a node | Against a requeue script | Against NVRx |", "|---" * 4 + "|", sep="\n")
     never = f"Not up to {GPUS_PER_NODE * lost_time.COMPARED_NODE_COUNTS[-1]:,} GPUs"
     batches = [("Fixed", 1, False), ("Elastic", 1, True), ("Elastic, eightfold", LARGE_BATCH_FACTOR, True)]
     for batch, factor, is_elastic in batches:
-        for wait, minutes in {"No time": 0, "4 hours": SLOW_REPLACEMENT_MINUTES}.items():
+        for wait, minutes in {"None": 0, "4 hours": SLOW_REPLACEMENT_MINUTES}.items():
             cells = []
             for peer in (lost_time.hsdp_loss, lost_time.nvrx_loss):
                 nodes = lost_time.break_even_nodes(replace(assumed, queue=minutes), factor, peer, is_elastic=is_elastic)
