@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
 from launcher.data.step_layout import closest_even_share
-from launcher.extras.estimates import time_limits
 from launcher.extras.estimates.step_time import (
     BACKWARD_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
@@ -22,6 +21,7 @@ from launcher.extras.estimates.step_time import (
     NetworkModel,
     StepCostModel,
 )
+from launcher.preflight import time_limits
 
 GPUS_PER_NODE = 8
 MINUTES_PER_DAY = 24 * 60

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from launcher.extras.estimates.step_time import NetworkModel, StepCostModel
-from launcher.extras.estimates.time_limits import LimitedRun, draw_absences, split_into_quorums
+from launcher.preflight.time_limits import LimitedRun, draw_absences, split_into_quorums
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 

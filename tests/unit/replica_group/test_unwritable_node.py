@@ -26,6 +26,8 @@ def test_launcher_that_cannot_claim_an_attempt_blames_its_node_unless_the_disk_i
     run.groups.touch()  # Not even root can create a lease below a file.
     monkeypatch.setattr(launcher_loop, "DISK_RETRY_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(launcher_loop, "probe_disk_full", lambda folder: disk_error)
+    fake_run = FakeRun()
+    fake_run.on("sinfo", out="main*|w1|alloc|gpu:8\nmain*|w2|alloc|gpu:8\n")
     context = TaskContext(
         settings=read_task_settings({"TFT_DEVICE": "cpu"}),
         run=run,
@@ -33,7 +35,7 @@ def test_launcher_that_cannot_claim_an_attempt_blames_its_node_unless_the_disk_i
         replica=1,
         nodes=["w1", "w2"],
         task_id="50_1",
-        slurm=Slurm(FakeRun()),
+        slurm=Slurm(fake_run),
     )
     requeuer = Mock()
     launcher = launcher_loop.GroupLauncher(

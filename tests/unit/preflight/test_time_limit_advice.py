@@ -1,0 +1,35 @@
+"""The plan warns if the restarts at the time limit are costly."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from launcher.config.setting_layers import resolve_settings
+from launcher.preflight.checks import PreflightResult
+from launcher.preflight.time_limit_advice import describe_time_limit_cost
+
+TRAINING = PreflightResult(file_values={}, samples_per_step=512, typical_tokens_per_second=6000.0)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "limit", "steps", "advice"),
+    [
+        ("fixed", "1-00:00:00", 3_000_000, "--batch-schedule elastic"),
+        ("fixed", "4:00:00", 3_000_000, "--batch-schedule elastic --time 16:00:00"),
+        ("elastic", "2:00:00", 3_000_000, "--time 16:00:00"),
+        ("elastic", "1-00:00:00", 3_000_000, None),
+        ("fixed", "1:00:00", 1000, None),
+        ("fixed", "UNLIMITED", 3_000_000, None),
+        ("fixed", "", 3_000_000, None),
+    ],
+)
+def test_plan_warns_of_costly_time_limits_until_its_advice_is_followed(tmp_path, schedule, limit, steps, advice):
+    settings = resolve_settings({"outputs": str(tmp_path), "replicas": 64}, {})
+    training = replace(TRAINING, steps=steps, micro_batches=64, tokens_per_step=2**22, batch_schedule=schedule)
+    warning = describe_time_limit_cost(settings, training, limit)
+    assert re.findall("`(.*)`", warning) == ([advice] if advice else [])
+
+    flags = dict(re.findall(r"--(\S+) (\S+)", advice or ""))
+    training = replace(training, batch_schedule=flags.get("batch-schedule", schedule))
+    assert describe_time_limit_cost(settings, training, flags.get("time", limit)) == ""
