@@ -34,8 +34,9 @@ def measure(config, *flags, factor=1):
 
 def test_gradients_of_both_configs_match_unless_one_has_a_wrong_size_or_sign():
     eager = measure(DEFAULT_CONFIG)
-    verdicts = [compare_gradients(eager, measure(FAST_CONFIG, "--compile.no_enable", factor=n)) for n in (1, 3, -1)]
-    assert [isinstance(verdict, Problem) for verdict in verdicts] == [False, True, True]
+    factors = 1, 1.1, 0.9, -1
+    verdicts = [compare_gradients(eager, measure(FAST_CONFIG, "--compile.no_enable", factor=n)) for n in factors]
+    assert [isinstance(verdict, Problem) for verdict in verdicts] == [False, True, True, True]
     assert all("in 5 of 21 weights" in verdict for verdict in verdicts[1:])
 
 
@@ -45,13 +46,4 @@ def test_rounding_of_inductors_bfloat16_kernels_stays_within_the_tolerances_over
     monkeypatch.setattr("tests.support.rank_processes.TIMEOUT_SECONDS", 400)
     eager, compiled = (measure(config, "--model.sizes.n_layers=32") for config in (DEFAULT_CONFIG, FAST_CONFIG))
     assert eager.gradients != compiled.gradients
-    import math
-
-    print(
-        max(abs(compiled.gradients[n].norm / s.norm - 1) for n, s in eager.gradients.items()),
-        max(
-            math.dist(compiled.gradients[n].values, s.values) / math.hypot(*s.values)
-            for n, s in eager.gradients.items()
-        ),
-    )
     assert "match the eager model's in all 291 weights" in compare_gradients(eager, compiled)

@@ -111,6 +111,8 @@ def test_batch_stays_elastic_and_keeps_its_position_beyond_the_capacity() -> Non
     missing = 0
     for number in range(2 * MAX_ENTRIES + 10):
         step, groups = 20 * number, (32, 31, 29)[number % 3]
+        if number % 100 == 50:  # The first try of this step has other groups.
+            schedule = schedule.with_elastic_step(step, 20, 32)
         schedule = schedule.with_elastic_step(step, groups, 32)
         assert schedule.size(step) == groups
         assert len(schedule.entries) <= MAX_ENTRIES
