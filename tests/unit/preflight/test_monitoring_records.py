@@ -11,6 +11,8 @@ from launcher.common.events import append_events
 from launcher.common.events.event_types import MetricsEvent
 from launcher.jobs.resume import resolve_run_settings
 from launcher.monitor.watcher import load_run_state
+from launcher.preflight.monitoring_records import find_predecessors
+from launcher.preflight.saved_run import read_saved_run
 from launcher.run import wandb_access
 from tests.support import resumes
 from tests.support.resumes import Submitted, submit
@@ -87,6 +89,10 @@ def test_resume_records_its_predecessors_even_if_the_first_was_deleted() -> None
     submit(resume=first.name)  # A sibling is no predecessor.
     checkpoint = second.save(30)
     first.run.manifest_path.unlink()
-    third = submit(resume=checkpoint).run.manifest()
-    assert third.predecessors == [first.name, second.name]
-    assert third.wandb_tags == [third.run, f"continues-{first.name}", f"continues-{second.name}"]
+    third = submit(resume=checkpoint)
+    fourth = submit(resume=third.save(40))
+    saved = read_saved_run(fourth.run.path)
+    assert find_predecessors(saved) == [first.name, second.name, third.name]
+    assert saved.manifest.wandb_tags == [fourth.name, f"continues-{first.name}", f"continues-{third.name}"]
+    second.run.manifest_path.unlink()
+    assert find_predecessors(saved) == [first.name, second.name, third.name]
