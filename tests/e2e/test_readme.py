@@ -166,7 +166,7 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
     assert list(live_run.run.path.glob("checkpoint/step-*/.metadata"))
     assert finished.manifest().batch_schedule == "elastic"
     for run, dataset in ((live_run.run, "c4"), (finished, "c4-long")):
-        assert [Path(each["path"]).name for each in run.manifest().datasets] == [dataset]
+        assert [each["name"] for each in run.manifest().datasets] == [dataset]
 
     members = [count for count, _ in itertools.groupby(controller.values("tft/quorum_members"))]
     assert members[members.index(2) :][:3] == [2, 1, 2]
