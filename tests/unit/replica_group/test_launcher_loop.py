@@ -122,6 +122,7 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(watchers, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(task_requeue, "REQUEUE_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(restart_policy, "BACKOFF_SECONDS", (0.0,))
+    monkeypatch.setattr(restart_policy, "UNHEALTHY_NODE_BACKOFF_SECONDS", 0.0)
     fake_run.on("scontrol", "requeue", "50_1")
     fake_run.on("squeue")
     previous_handlers = {number: signal.getsignal(number) for number in (1, 2, 10, 12, 15)}
