@@ -35,7 +35,8 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
     if problem := checkpoint_problem(checkpoint):
         raise UsageError(problem)
     metadata = (checkpoint / METADATA_FILE).read_bytes()
-    sizes = {path.name: path.stat().st_size for path in checkpoint.iterdir() if path.name != METADATA_FILE}
+    files = filter(Path.is_file, checkpoint.iterdir())  # A directory that a user has added is not part of it.
+    sizes = {path.name: path.stat().st_size for path in files if path.name != METADATA_FILE}
 
     existing = storage.list(name)
     if METADATA_FILE in existing:

@@ -74,6 +74,12 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Yes",
         "Check the machines' time zones",
     ),
+    "code_changed": FindingKind(
+        "warning",
+        "A run with one replica group restarted with edited code, other packages or other GPUs",
+        "Yes, with the changes",
+        "If they are not intended, undo them and resume from an earlier checkpoint",
+    ),
     "copies_late": FindingKind(
         "warning", "Checkpoint uploads are overdue", "Yes", "Check the object storage, and run `launcher upload`"
     ),

@@ -33,6 +33,13 @@ def test_find_checkpoint_returns_requested_step_or_error_with_available_steps(tm
         find_checkpoint(run, 200)
 
 
+def test_find_checkpoint_tells_deleted_checkpoints_from_none(run: RunDir) -> None:
+    run.mark_saved(8)
+    run.mark_saved(4)  # The run fell back to an earlier checkpoint.
+    with pytest.raises(UsageError, match=r"it saved step 4, but \S+ has no checkpoint now\. Restore one"):
+        find_checkpoint(run)
+
+
 @pytest.fixture
 def corrupt_run(run: RunDir) -> RunDir:
     """A run with two checkpoints, of which the latest is corrupt."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.protocol.signature import compare_with_run, describe_differences, hash_value
+from launcher.common.protocol.signature import adopt_changes, compare_with_run, describe_differences, hash_value
 
 FIRST = {"torch": "2.13.0", "module model": hash_value(b"silu")}
 
@@ -26,9 +26,14 @@ def test_differences_are_named_and_parts_that_one_side_lacks_are_skipped(tmp_pat
 def test_only_group_of_a_run_may_change_but_an_added_group_may_not(tmp_path: Path) -> None:
     record = tmp_path / "signature.json"
     compare_with_run(record, FIRST, replica=0, num_groups=1)
+    original = record.read_text()
     assert not compare_with_run(record, {"torch": "2.14.0"}, replica=0, num_groups=1)
+    assert record.read_text() == original, "the group may still fail to load its checkpoint"
+    assert adopt_changes(record, {"torch": "2.14.0"}) == ["torch (2.14.0 instead of 2.13.0)"]
+    assert adopt_changes(record, {"torch": "2.14.0"}) == []
     assert compare_with_run(record, FIRST, replica=1, num_groups=1), "group 0 no longer trains with that version"
     assert not compare_with_run(record, {"torch": "2.15.0"}, replica=0, num_groups=1), "group 1 has not joined"
+    adopt_changes(record, {"torch": "2.15.0"})
     assert not compare_with_run(record, {"torch": "2.15.0"}, replica=1, num_groups=1)
 
 
