@@ -1,4 +1,4 @@
-"""The README's workflow on NFS. One run is powered off, moved, scaled and given a new lighthouse, in this order."""
+"""The README's workflow on NFS. One run is powered off, moved, scaled, given a new lighthouse and restarted."""
 
 from __future__ import annotations
 
@@ -156,6 +156,21 @@ def test_group_takes_over_lighthouse_whose_node_loses_power_and_lighthouse_up_mo
     eventually(lambda: run.on_server("grep -s membership lighthouse.3.jsonl"), 300, "the groups move back", interval=5)
     run.wait_for_steps(1)
     assert run.attempt(0) == attempts[0]
+
+
+def test_all_groups_restart_from_the_latest_checkpoint_while_the_server_is_briefly_away(run: Run) -> None:
+    starts = [run.events("start", group)[-1] for group in (0, 1)]
+    for start in starts:  # Neither group may heal from the other.
+        run.cluster.run(f"kill -STOP {start['pid']}", on=start["host"])
+    saved = run.checkpoint_steps()
+    for start in starts:
+        run.cluster.run(f"kill -KILL {start['pid']}", on=start["host"])
+    run.cluster.control("pause", "nfs", "60")
+
+    for group, start in enumerate(starts):
+        run.wait_for_steps(group, start["attempt"])
+    assert {event["step"] for event in run.events("loaded")} == {saved[-1]}
+    assert "damaged" not in run.on_server("ls checkpoint")
 
 
 def test_cancel_saves_the_last_step_and_all_groups_had_the_same_weights(run: Run) -> None:

@@ -88,11 +88,11 @@ def add_user_files(folder):
 
 
 def fail_reads(error, steps, rank):
-    """Make the last rank fail to read the shards of ``steps``."""
+    """Make one rank fail to read the shards of ``steps``."""
     read = VerifyingReader._slice_file
 
     def read_or_fail(reader, file, info):
-        if rank.index == RANKS - 1 and on_disk.step_in_name(reader.path) in steps:
+        if rank.index == 1 and on_disk.step_in_name(reader.path) in steps:
             raise error
         return read(reader, file, info)
 
@@ -254,15 +254,16 @@ def train_and_hash(rank):
     ],
 )
 def test_run_continues_from_a_whole_checkpoint_or_changes_nothing(tmp_path, variant, groups):
-    flags = (*FLAGS, *VARIANTS[variant])
+    flags = (*FLAGS, *VARIANTS[variant], f"--fault_tolerance.group_size={groups}")
+    ranks = 4 if variant == "pipeline" else RANKS  # Each stage is sharded.
     source = tmp_path / "source"
-    (final_hashes,) = run_groups(source, train_and_hash, *flags, groups=1)
+    (final_hashes,) = run_groups(source, train_and_hash, *flags, groups=1, ranks=ranks)
     # Each stage of a pipeline needs a layer.
     names = [name for name in TABLE if (variant, name) != ("pipeline", "fewer layers")]
-    barrier = multiprocessing.get_context("forkserver").Barrier(groups * RANKS)
+    barrier = multiprocessing.get_context("forkserver").Barrier(groups * ranks)
     scenario = partial(run_table, barrier, source, flags, names)
 
-    for group in run_groups(tmp_path / "rows", scenario, *flags, groups=groups):
+    for group in run_groups(tmp_path / "rows", scenario, *flags, groups=groups, ranks=ranks):
         for results, final_hash in zip(group, final_hashes, strict=True):
             for name, attempts in results.items():
                 row = TABLE[name]
