@@ -23,6 +23,14 @@ def test_flags_override_config_file() -> None:
     assert (config.fault_tolerance.sync_steps, config.compile.enable) == (20, True)
 
 
+def test_help_flag_lists_the_flags_with_the_values_of_the_config_and_is_no_error(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit, match=r"^0$"):
+        parse_job_config(CONFIG, ["--help"])
+    assert re.search(r"--optimizer\.lr .*\n.*default: 0\.0003", capsys.readouterr().out)
+
+
 def test_parsing_a_config_imports_neither_torch_nor_torchtitan() -> None:
     """This requires a new process, because other tests import torch."""
     code = (
