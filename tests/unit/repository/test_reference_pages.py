@@ -121,8 +121,10 @@ def test_findings_reference_matches_code() -> None:
 
 
 def test_events_reference_matches_declared_types() -> None:
+    stored_events, marker, _ = inspect.getsource(event_types).partition("# -- Derived by the monitor, and never stored")
+    assert marker
     lines = []
-    for heading, kind in re.findall(r'^# -- (.+?) --|^class .*kind="(\w+)"', inspect.getsource(event_types), re.M):
+    for heading, kind in re.findall(r'^# -- (.+?) --|^class .*kind="(\w+)"', stored_events, re.M):
         if heading:
             lines += ["", f"## {heading}", "", format_row("Kind", "Fields", "Meaning"), "|---|---|---|"]
             continue
