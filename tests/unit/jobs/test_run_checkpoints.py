@@ -52,7 +52,7 @@ def corrupt_run(run: RunDir) -> RunDir:
 def test_find_checkpoint_reports_and_skips_corrupt_latest_checkpoint(corrupt_run: RunDir) -> None:
     messages: list[str] = []
     assert find_checkpoint(corrupt_run, echo=messages.append).name == "step-1"
-    reason = f"{corrupt_run.path}/checkpoint/step-2 is corrupt: shard __0_0.distcp has 3 bytes, expected 5"
+    reason = f"{corrupt_run.path}/checkpoint/step-2 is incomplete: shard __0_0.distcp has 3 bytes, expected 5"
     assert messages == [f"{reason}. Using step-1 instead"]
 
 

@@ -326,7 +326,7 @@ def test_initial_load_path_is_rejected_unless_it_is_a_complete_compatible_checkp
         run_preflight("--checkpoint.initial_load_path=titan/step-5", full_state_flag)
 
     Path("run/checkpoint/step-5/__0_0.distcp").unlink()
-    assert "step-5 is corrupt: shard __0_0.distcp is missing" in error_for("run/checkpoint/step-5")
+    assert "step-5 is incomplete: shard __0_0.distcp is missing" in error_for("run/checkpoint/step-5")
 
     metadata = Path("run/checkpoint/step-5/.metadata")
     metadata.write_bytes(metadata.read_bytes().replace(b"model.a", b"tok_emb"))
