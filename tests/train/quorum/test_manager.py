@@ -16,6 +16,7 @@ from unittest.mock import patch
 import pytest
 from torch.distributed import TCPStore
 from torchft import Manager
+from torchft.coordination import ManagerClient
 from torchft.process_group import ProcessGroupWrapper
 
 from launcher.common.protocol.torchft_adapter import load_native_module
@@ -84,6 +85,59 @@ def test_quorum_error_on_one_rank_is_raised_immediately(monkeypatch: pytest.Monk
         with pytest.raises(OSError, match="the connection is lost"):
             manager.start_quorum()
         manager.shutdown(wait=True)
+
+
+def test_quorum_requests_have_the_released_wire_format(one_rank: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Groups of a running job read each other's handles, so their keys, order and spacing are a format."""
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    sent: list[dict[str, Any]] = []
+
+    class RecordingClient:
+        """Forwards the requests to torchft's client, and adds a stand-in to the second and third response."""
+
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            self._client = ManagerClient(*args, **kwargs)
+
+        def _quorum(self, **arguments: Any) -> Any:
+            sent.append(arguments)
+            response = self._client._quorum(**arguments)
+            fields = {name: getattr(response, name) for name in dir(response) if not name.startswith("_")}
+            if len(sent) in (2, 3):
+                fields["replica_ids"] += ["replica_1:absent"]
+                fields["reconfigure_handles"] += [""]
+                fields["replica_world_size"] = 2
+                fields["max_world_size"] = 2 if len(sent) == 2 else 1  # At first, it claims the highest step.
+            return SimpleNamespace(**fields)
+
+    monkeypatch.setattr("torchft.manager.ManagerClient", RecordingClient)
+    with lighthouse() as address, single_rank_manager(address) as manager:
+        for step, digest in enumerate([0, 2**62 + 1, -7, 8, 9]):
+            manager.start_quorum(weights_digest=digest)
+            assert manager.num_participants() == 1
+            if step == 3:
+                manager.report_error(OSError("another group is lost"))
+            assert manager.should_commit() is (step != 3)
+        own_handle = manager.internals.process_group.get_reconfigure_handle().removesuffix("}")
+        manager.shutdown()
+
+    fixed = {
+        "group_rank": 0,
+        "checkpoint_metadata": "",
+        "shrink_only": False,
+        "timeout": timedelta(seconds=60),
+        "init_sync": False,
+    }
+    assert sent == [
+        fixed | {"step": step, "commit_failures": failures, "reconfigure_handle": f"{own_handle}, {claim}}}"}
+        for step, failures, claim in [
+            (0, 0, '"step": 0, "weights": 0, "quorum": -1, "expected": 0'),
+            (1, 0, '"step": 1, "weights": 4611686018427387905, "quorum": 1, "expected": 1'),
+            (1, 1, '"step": 1, "weights": 4611686018427387905, "quorum": 1, "expected": 0'),  # It was rejected.
+            (2, 1, '"step": 2, "weights": -7, "quorum": 2, "expected": 1'),  # The previous quorum had a stand-in.
+            (3, 0, '"step": 3, "weights": 8, "quorum": 3, "expected": 1'),
+            (3, 1, '"step": 3, "weights": 9, "quorum": 3, "expected": 0'),  # The commit failed.
+        ]
+    ]
 
 
 def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
