@@ -22,19 +22,13 @@ import typer
 import launcher
 from launcher.cli import core_commands, debugging_commands, management_commands, setup_commands
 from launcher.cli.arguments import echo
-from launcher.cli.options import GroupedCommands
+from launcher.cli.options import WORKFLOW, GroupedCommands
 from launcher.cli.profile_defaults import profile_defaults
 from launcher.common.errors import KitError, UsageError
 from launcher.common.files import owner_hint
 
 #: The backspace keeps click from wrapping the lines that follow it.
-HELP = """Fault-tolerant pretraining on Slurm with torchft and torchtitan.
-
-\b
-launcher lighthouse up --detach
-sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh
-launcher monitor
-"""
+HELP = "Fault-tolerant pretraining on Slurm with torchft and torchtitan.\n\n\b\n" + "\n".join(WORKFLOW)
 
 app = typer.Typer(
     name="launcher",
