@@ -284,10 +284,16 @@ def _parse_job(parts: Sequence[str]) -> Job:
 
 
 def parse_fields(record: str) -> dict[str, str]:
-    """Return the fields that have a value in one job's output of ``scontrol show job``."""
+    """Return the fields that have a value in one job's output of ``scontrol show job``.
+
+    The first occurrence of a name counts. A later one belongs to free text, or to another part of a heterogeneous job.
+    """
     # These values may contain spaces, and extend to the end of the line.
     words = re.findall(r"(?:JobName|Comment|Command|WorkDir)=.*|\S+", record)
-    fields = {name: value.strip() for name, _, value in (word.partition("=") for word in words)}
+    fields: dict[str, str] = {}
+    for word in words:
+        name, _, value = word.partition("=")
+        fields.setdefault(name, value.strip())
     return {name: value for name, value in fields.items() if value not in ("", "(null)")}
 
 

@@ -26,7 +26,6 @@ def test_requeue_with_reservation_nodelist_or_features_excludes_node_only_if_sba
     run: RunDir, fake_run: FakeRun, field: str, is_accepted: bool
 ) -> None:
     shown = f"JobState=RUNNING Requeue=1 BatchFlag=1 StartTime=2026-01-01T00:00:00 NumNodes=1 {field}"
-    fake_run.on("scontrol", "--oneliner", "show", "job", out=shown)
     fake_run.on("scontrol", "show", "job", out=shown)
     fake_run.on("sinfo", out="main*|w0|alloc|gpu:8\nmain*|w1|idle|gpu:8\n")
     fake_run.on("sbatch", "--test-only", code=0 if is_accepted else 1)

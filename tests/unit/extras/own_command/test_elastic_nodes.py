@@ -36,8 +36,7 @@ NODES = "\n".join(
 def context(run: RunDir, fake_run: FakeRun) -> TaskContext:
     """The context of a command that runs on two of at most four nodes."""
     fake_run.on("sinfo", out=f"{NODES}\n")
-    fake_run.on("scontrol", "--oneliner", "show", "job", "50_0", out="ExcNodeList=w3 \n")
-    fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2\n")
+    fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2 ExcNodeList=w3\n")
     fake_run.on("scontrol", "show", "hostnames", "w3", out="w3\n")
     fake_run.on("scontrol", "show", "config", out="PrivateData = none\n")
     fake_run.on("squeue")
@@ -116,6 +115,6 @@ def test_elastic_job_does_not_grow_if_slurm_hides_other_users_jobs(
 def test_elastic_job_does_not_grow_to_idle_nodes_outside_its_reservation(
     context: TaskContext, fake_run: FakeRun
 ) -> None:
-    fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2 Reservation=team\n")
+    fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2 ExcNodeList=w3 Reservation=team\n")
     fake_run.on("sbatch", "--test-only", code=1, err="Requested node configuration is not available")
     assert free_nodes(context) == []
