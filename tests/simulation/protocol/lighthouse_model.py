@@ -1,12 +1,12 @@
-"""The rules by which torchft's lighthouse forms quorums, and by which its manager server assigns heals."""
+"""The rules by which torchft's lighthouse forms quorums."""
 
 from __future__ import annotations
 
 import datetime
 from collections.abc import Callable
 from dataclasses import dataclass
-from types import SimpleNamespace
 
+from launcher.common.protocol.torchft_adapter import QuorumResponse
 from launcher.lighthouse.server import STAND_IN_ADDRESS
 from launcher.lighthouse.supervisor import QUORUM_ID_MARGIN
 
@@ -19,7 +19,7 @@ class Request:
     """Empty for a stand-in."""
     commit_failures: int = 0
     joined_at: float = 0.0
-    response: SimpleNamespace | None = None
+    response: QuorumResponse | None = None
 
 
 class LighthouseModel:
@@ -92,20 +92,16 @@ def _describe(members: list[Request]) -> str:
     )
 
 
-def _response(quorum_id: int, members: list[Request], place: int) -> SimpleNamespace:
+def _response(quorum_id: int, members: list[Request], place: int) -> QuorumResponse:
     max_step = max(member.step for member in members)
-    sources = [number for number, member in enumerate(members) if member.step == max_step]
-    behind = [number for number, member in enumerate(members) if member.step != max_step]
-    source_of = {number: sources[turn % len(sources)] for turn, number in enumerate(behind)}
-    return SimpleNamespace(
+    up_to_date = [number for number, member in enumerate(members) if member.step == max_step]
+    return QuorumResponse(
         quorum_id=quorum_id,
         replica_ids=[member.replica_id for member in members],
         reconfigure_handles=[member.handle for member in members],
         replica_rank=place,
         replica_world_size=len(members),
         max_step=max_step,
-        max_world_size=len(sources),
-        heal=place in source_of,
-        recover_src_replica_rank=source_of.get(place),
-        recover_dst_replica_ranks=[number for number in behind if source_of[number] == place],
+        max_replica_rank=up_to_date.index(place) if place in up_to_date else None,
+        max_world_size=len(up_to_date),
     )

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.protocol.torchft_adapter import load_native_module, request_quorum
+from launcher.common.protocol.torchft_adapter import QuorumRequest, load_native_module, request_quorum
 from launcher.common.system import wait_until
 from launcher.train.quorum.manager import read_lighthouse_status
 from tests.simulation.protocol.lighthouse_model import LighthouseModel, Request
@@ -44,10 +44,8 @@ class Twins:
     def request(self, name: str, step: int, failures: int = 0) -> None:
         client = load_native_module().ManagerClient(self.managers[name].address(), connect_timeout=TIMEOUT)
         request = Request(name, step, f"handle of {name}", failures)
-        self.pending[name] = request, self._pool.submit(
-            request_quorum, client, group_rank=0, step=step, checkpoint_metadata="", shrink_only=False,
-            timeout=TIMEOUT, commit_failures=failures, reconfigure_handle=request.handle, init_sync=False,
-        )  # fmt: skip
+        sent = QuorumRequest(0, step, failures, request.handle, TIMEOUT)
+        self.pending[name] = request, self._pool.submit(request_quorum, client, sent)
         self.model.request(request)
 
     def advance(self, seconds: float) -> None:
@@ -65,8 +63,7 @@ class Twins:
             if request.response is None:
                 assert not future.done()
                 continue
-            fields = vars(request.response)
-            assert {field: getattr(future.result(30), field) for field in fields} == fields
+            assert future.result(30) == request.response
             self.responses += 1
             del self.pending[name]
 

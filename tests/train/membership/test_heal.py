@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import random
 import weakref
@@ -13,6 +12,7 @@ import pytest
 import torch
 
 from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.torchft_adapter import MemberClaim
 from launcher.common.protocol.transport import Transport
 from launcher.train.membership import heal, heal_wait, state_layout
 from launcher.train.quorum.collectives import StepFailedError
@@ -58,9 +58,10 @@ def test_all_ranks_plan_the_fewest_waves_in_which_only_holders_send_and_each_to_
     rng = random.Random(seed)
     size = rng.randint(2, 64)
     first_holders = rng.sample(range(size), rng.choice([1, rng.randrange(1, size)]))
-    handles = [json.dumps({"step": int(member in first_holders), "weights": 0}) for member in range(size)]
+    claims = [MemberClaim(step=int(member in first_holders), weights_digest=0) for member in range(size)]
+    quorum = SimpleNamespace(decode_claims=lambda: claims, max_step=1)
     for rank in range(8):
-        waves = heal.plan_waves(choose_heal_sources(SimpleNamespace(reconfigure_handles=handles, max_step=1), rank))
+        waves = heal.plan_waves(choose_heal_sources(quorum, rank))
         assert len(waves) == math.ceil(math.log2(size / len(first_holders)))
         holders = list(first_holders)
         for wave in waves:

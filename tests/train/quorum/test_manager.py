@@ -76,7 +76,7 @@ def test_quorum_error_on_one_rank_is_raised_immediately(monkeypatch: pytest.Monk
     """The other ranks wait for this rank, so it must exit to make the group restart."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
-    def fail(**kwargs: Any) -> None:
+    def fail(request: object) -> None:
         raise OSError("the connection is lost")
 
     with lighthouse() as address, single_rank_manager(address) as manager:

@@ -14,12 +14,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any
 
 import pytest
 
 from launcher.common.events import Event
 from launcher.common.protocol.presence import GroupPresence, PresenceConnection
+from launcher.common.protocol.torchft_adapter import QuorumRequest, QuorumResponse, request_quorum
 from launcher.common.system import start_detached, wait_until
 from launcher.lighthouse import relay, server
 from launcher.lighthouse.client import query_group_count
@@ -285,19 +285,16 @@ class Member:
             replica_id=name, lighthouse_addr=lighthouse.url, hostname="127.0.0.1", bind="127.0.0.1:0", store_addr=name,
             world_size=1, heartbeat_interval=timedelta(seconds=0.1), connect_timeout=TIMEOUT, quorum_retries=0,
         )  # fmt: skip
-        self.rpc = native.ManagerClient(self._manager.address(), connect_timeout=TIMEOUT)._quorum
+        self.rpc = partial(request_quorum, native.ManagerClient(self._manager.address(), connect_timeout=TIMEOUT))
         self._filter = StandInFilter(name)
         self.presence = PresenceConnection(lighthouse.url, name)
 
-    def arguments(self, step: int) -> dict[str, Any]:
-        return {
-            "group_rank": 0, "step": step, "checkpoint_metadata": "", "shrink_only": False, "timeout": TIMEOUT,
-            "commit_failures": 0, "init_sync": False,
-            "reconfigure_handle": json.dumps({"id": self._name, "step": step}),
-        }  # fmt: skip
+    def arguments(self, step: int) -> QuorumRequest:
+        handle = json.dumps({"id": self._name, "step": step})
+        return QuorumRequest(group_rank=0, step=step, commit_failures=0, reconfigure_handle=handle, timeout=TIMEOUT)
 
-    def request(self, step: int) -> Future[Any]:
-        return self._lighthouse.pool.submit(self._filter.request, self.rpc, **self.arguments(step))
+    def request(self, step: int) -> Future[QuorumResponse]:
+        return self._lighthouse.pool.submit(self._filter.request, self.rpc, self.arguments(step))
 
     def shut_down(self) -> None:
         self.presence.close()
@@ -328,7 +325,7 @@ def test_pinned_torchft_forms_quorum_without_late_or_exited_group_given_stand_in
         assert ahead.quorum_id == behind.quorum_id > first.quorum_id
         assert (ahead.replica_rank, behind.replica_rank, ahead.replica_world_size, ahead.max_step) == (0, 1, 2, 7)
         assert b._filter.source_by_receiver == c._filter.source_by_receiver == {1: 0}
-        assert (behind.heal, ahead.recover_dst_replica_ranks) == (False, []), "torchft must not heal"
+        assert (behind.heal, ahead.recover_dst_replica_ranks) == (False, ()), "torchft must not heal"
 
         # The late group resumes. The IDs are those of the previous quorum, but the groups must reconnect.
         a.presence.update(first.quorum_id, 0)
@@ -350,7 +347,7 @@ def test_pinned_torchft_forms_quorum_without_late_or_exited_group_given_stand_in
         # A group that is one step behind a late one rejects the quorum.
         a.presence.update(last.quorum_id, 9)
         b.presence.update(last.quorum_id, 0)
-        response = b.rpc(**b.arguments(8))
+        response = b.rpc(b.arguments(8))
         assert (response.max_step, response.max_world_size) == (8, 2)
         assert without_stand_ins(response, "r_1:b") is None
     finally:
