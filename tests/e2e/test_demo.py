@@ -73,6 +73,7 @@ def test_demo_run_with_node_loss_ends_with_same_weights_as_undisturbed_run(works
     run = workspace.outputs.find(report[1])
     survivor, lost = run.log(0, "out").read_text(), run.log(1, "out").read_text()
     assert survivor.count("should_commit=False") <= 1
+    assert "flight recorder" not in survivor + lost
     # The requeue did not truncate the log.
     attempts = re.findall(r"^\[[-0-9]+ [:0-9]+\] launching replica 1 \(attempt (\d)\)", lost, re.M)
     assert attempts == ["1", "2"]

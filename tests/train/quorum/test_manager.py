@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,7 @@ from launcher.train.quorum import manager as quorum
 from launcher.train.quorum.collectives import commit
 from launcher.train.quorum.manager import FailFastManager, LighthouseWatcher, TrainerManager, read_lighthouse_status
 from launcher.train.quorum.step_messages import IntraGroupMessage, StepRequests
+from launcher.train.runtime.torchft_records import omit_routine_messages
 from tests.support.quorum import ONLY_RANK, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -155,6 +157,42 @@ def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
             )
         assert manager.current_step() == 1
         manager.shutdown()
+
+
+@pytest.mark.usefixtures("one_rank")
+@pytest.mark.parametrize("is_first_rank", [True, False])
+def test_log_keeps_parsed_lines_and_only_the_tracebacks_of_unexpected_errors(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_first_rank: bool
+) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(logging.getLogger("torchft.manager"), "filters", [])
+    caplog.set_level(logging.INFO, "torchft.manager")
+    omit_routine_messages(is_first_rank=is_first_rank)
+    lost_peer = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer [::1]:17803"
+
+    with lighthouse() as address, single_rank_manager(address) as manager:
+        for error in None, RuntimeError(lost_peer), RuntimeError("a bug"):
+            manager.start_quorum()
+            if error:
+                report_with_traceback(manager, error)
+            manager.should_commit()
+        manager.shutdown()
+
+    messages = [record.getMessage().partition("] ")[2] for record in caplog.records if record.name == "torchft.manager"]
+    assert messages[:-1] == [
+        "reconfiguring for quorum_id=1",
+        *["should_commit=True enough_replicas=True, errored=None"] * is_first_rank,
+        f"should_commit=False enough_replicas=True, errored={lost_peer}",
+        "reconfiguring for quorum_id=2",
+    ]
+    assert "errored=a bug\nTraceback" in messages[-1]
+
+
+def report_with_traceback(manager: TrainerManager, error: Exception) -> None:
+    try:
+        raise error
+    except Exception:
+        manager.report_error(error)
 
 
 def test_lighthouse_watcher_reports_waiting_group_only_while_enabled_and_lighthouse_is_up(
