@@ -110,3 +110,18 @@ def test_stall_finding_names_heal_in_progress_as_cause(tmp_path: Path) -> None:
     snapshot = watch_logs(tmp_path / "log", STARTUP_LOG + TRAINING_LOG + SINGLE_GROUP_LOG + REJOIN_LOG).snapshot()
     (finding,) = diagnose(replace(snapshot, now=snapshot.now + 600))
     assert "all groups are waiting for replica 1 to heal" in finding.message
+
+
+@pytest.mark.parametrize("later_rise", [0, 5])
+def test_summed_loss_of_stock_torchtitan_is_no_spike_when_a_group_rejoins(tmp_path: Path, later_rise: int) -> None:
+    lighthouse, survivor = STARTUP_LOG, ""
+    for step in range(200):
+        quorum_id = 1 + (step >= 40) + (step >= 100)
+        members = ["ft_0:a"] if quorum_id == 2 else ["ft_0:a", f"ft_1:{quorum_id}"]
+        lighthouse += quorum_line(5 * step + 1, quorum_id, dict.fromkeys(members, step))
+        loss = 6.0 * len(members) + later_rise * (step >= 180)
+        survivor += log_line(5 * step + 5, f"[ft_0:a/0 - step {step}] should_commit=True", "torchft.manager")
+        survivor += log_line(5 * step + 5, f"step: {step + 1}  loss: {loss:.4f}  grad_norm: 1.0  tps: 100", "root")
+    (tmp_path / "survivor.log").write_text(survivor)
+    findings = watch_logs(tmp_path / "log", lighthouse, tmp_path / "survivor.log").update_findings()
+    assert [finding.kind for finding in findings] == ["loss_jump"] * bool(later_rise)
