@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from launcher.common.network import free_ports
 from launcher.tools.sandbox import Sandbox
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
@@ -15,6 +19,7 @@ from tests.support.workspace import Workspace
 
 pytestmark = [pytest.mark.slurm, pytest.mark.release, pytest.mark.timeout(600)]
 
+GUIDE = REPOSITORY / "docs" / "guides" / "nebius-recipe.md"
 GUIDE_FLAGS = ("--experimental.custom_import", "examples.control_model", "--model.flavor", "control")
 #: torchtitan requires a GPU, so each rank adapts it to CPUs when Python starts.
 SITE = """
@@ -74,3 +79,54 @@ def test_array_script_trains_two_groups_that_share_their_gradients(shell: Worksp
     assert all("Building llama3 control" in output for output in outputs)
     first, second = map(final_gradient_norms, outputs)
     assert first == second != []
+
+
+@pytest.fixture
+def stock_lighthouse(shell: Workspace, tmp_path: Path) -> Iterator[tuple[str, Path]]:
+    """The URL and the log of torchft's own lighthouse command."""
+    (port,) = free_ports(1)
+    log = tmp_path / "lighthouse.log"
+    with log.open("w") as output:
+        argv = ["torchft_lighthouse", "--bind", f"127.0.0.1:{port}", "--min_replicas", "1"]
+        process = subprocess.Popen(argv, env=shell.env, stdout=output, stderr=output)
+    try:
+        eventually(lambda: "listening on" in log.read_text(), 60, "the lighthouse listens")
+        yield f"http://127.0.0.1:{port}", log
+    finally:
+        process.kill()
+        process.wait(10)
+
+
+def test_monitor_reports_the_loss_and_recovery_of_a_group_whose_node_goes_down(
+    shell: Workspace, sandbox: Sandbox, stock_lighthouse: tuple[str, Path]
+) -> None:
+    address, lighthouse_log = stock_lighthouse
+    # The node could otherwise fail while torchtitan writes a data loader directory, which prevents the restart.
+    flags = "--training.steps=100000 --checkpoint.no-enable-ft-dataloader-checkpoints"
+    shell = shell.with_env({"TORCHFT_LIGHTHOUSE": address, "TFT_RANKS_PER_NODE": "2", "TFT_EXTRA_ARGS": flags})
+    slurm = sandbox.slurm()
+    job = int(shell.sh("sbatch", "--parsable", "--array=0-1", "llama3.1-8b-pretraining-torchft.sh"))
+    logs = [shell.root / "outputs" / "upstream" / str(job) / f"tft-{job}_{group}.out" for group in (0, 1)]
+    (guide_command,) = re.findall(r"(?m)^launcher monitor --once .*", GUIDE.read_text())
+    command = guide_command.replace("53", str(job)).replace("lighthouse.log", str(lighthouse_log))
+
+    def wait_for_report(text: str) -> None:
+        eventually(lambda: text in shell.sh("bash", "-c", command), 120, text, interval=2)
+
+    try:
+        eventually(lambda: all(log.exists() and "loss:" in log.read_text() for log in logs), 180, "both groups train")
+        (node,) = slurm.allocated_nodes(f"{job}_1")
+        shell.sh("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=drill")
+        wait_for_report("1 of 2 replica groups; replica 1 LOST")
+        shell.sh("scontrol", "update", f"NodeName={node}", "State=RESUME")
+        wait_for_report("replica 1 RECOVERED")
+        status = json.loads(shell.sh("bash", "-c", f"{command} --json"))
+    finally:
+        slurm.cancel(job)
+        eventually(lambda: not any(task.is_active for task in slurm.jobs(job)), 60, "the job ends")
+
+    assert "loss_jump" not in [finding["kind"] for finding in status["findings"]]
+    (incident,) = status["incidents"]
+    assert (incident["replica"], incident["kind"]) == (1, "replica_lost")
+    assert incident["recovered_at"] > incident["detected_at"]
+    assert [(group["state"], group["attempts"]) for group in status["replicas"]] == [("TRAINING", 1), ("TRAINING", 2)]
