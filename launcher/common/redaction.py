@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping
 
 #: Matches the names of the environment variables whose values are redacted.
 SECRET_NAME_PATTERN = re.compile(r"(?i)(secret|token|password|credential|_key|webhook|jwt)")
@@ -13,10 +14,35 @@ MIN_SECRET_CHARS = 6
 LABELLED_SECRET_PATTERN = re.compile(
     r"(?i)((?:signature|credential|token|secret|password|api[_-]key)[\w-]*[=:]\s*)[^\s&]+"
 )
+#: Matches the names of the config fields that contain a secret, but not ``tokenizer_path`` or ``max_tokens``.
+SECRET_FIELD_PATTERN = re.compile(r"(?i)(^|_)(secret|token|password|credentials?|key|webhook|jwt)$")
 
 
 def redact_secrets(text: str) -> str:
+    return LABELLED_SECRET_PATTERN.sub(r"\1…", _redact_variables(text))
+
+
+def redact_config(config: Mapping[str, object]) -> dict[str, object]:
+    """Return a copy of a nested configuration without its likely secrets."""
+    return {name: _redact_field(str(name), value) for name, value in config.items()}
+
+
+def _redact_field(name: str, value: object) -> object:
+    if isinstance(value, Mapping):
+        return redact_config(value)
+    if isinstance(value, list | tuple):
+        return [_redact_field(name, each) for each in value]
+    if not isinstance(value, str) or not value:
+        return value
+    if SECRET_FIELD_PATTERN.search(name):
+        return "…"
+    if "://" in value:  # Elsewhere, a label may be a dataset with its weight, as in ``tokens:0.7``.
+        return redact_secrets(value)
+    return _redact_variables(value)
+
+
+def _redact_variables(text: str) -> str:
     for name, value in os.environ.items():
         if SECRET_NAME_PATTERN.search(name) and len(value) >= MIN_SECRET_CHARS:
             text = text.replace(value, "…")
-    return LABELLED_SECRET_PATTERN.sub(r"\1…", text)
+    return text
