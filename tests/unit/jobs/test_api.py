@@ -15,11 +15,12 @@ from launcher.jobs import api
 from launcher.jobs.api import Run
 from launcher.monitor.display.follow import print_status
 from launcher.monitor.watcher import Watcher
-from launcher.run.directory import RunDir
+from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import set_task_states
 
 
@@ -167,3 +168,17 @@ def test_flags_may_be_numbers_and_paths(run: RunDir, monkeypatch: pytest.MonkeyP
     flags = ["--optimizer.lr", 3e-4, "--training.steps", 20, "--training.dataset_path", Path("/data")]
     api.submit(REPOSITORY / "configs/debug-cpu.toml", flags=flags, env={})
     assert submitted[0][1::2] == ["0.0003", "20", "/data"]
+
+
+def test_find_uses_outputs_variable_unless_directory_is_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for folder, number in ("outputs", 1), ("scratch", 2):
+        run = Outputs(tmp_path / folder).run_for_array(number)
+        run.create(MANIFEST)
+        run.local_lock.touch()
+    monkeypatch.setenv("TFT_OUTPUTS", "~/scratch")
+    assert repr(api.find()) == "Run('tft-2')"
+    assert api.find(outputs="outputs").name == "tft-1"
+    monkeypatch.delenv("TFT_OUTPUTS")
+    assert api.find().name == "tft-1"
