@@ -19,7 +19,7 @@ from torchtitan.components.loss import LossFunction, build_cross_entropy_loss
 from torchtitan.components.optimizer import OptimizersContainer
 from torchtitan.config import JobConfig
 from torchtitan.config.job_config import Optimizer as OptimizerConfig
-from torchtitan.models.llama3 import Transformer
+from torchtitan.models.llama3 import Transformer, TransformerModelArgs
 from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
 
 from launcher.train.metrics.callbacks import CommittedStep, after_step
@@ -35,6 +35,21 @@ class CappedLlama(Transformer):
         if self.output is None:  # A pipeline stage other than the last one.
             return result
         return LOGIT_CAP * torch.tanh(result / LOGIT_CAP)
+
+
+class BiasedLlama(Transformer):
+    """A Llama with a learned bias for each logit. It supports FSDP, but no model parallelism."""
+
+    def __init__(self, model_args: TransformerModelArgs) -> None:
+        super().__init__(model_args)
+        self.logit_bias = nn.Parameter(torch.empty(model_args.vocab_size))
+
+    def init_weights(self, *args: Any, **kwargs: Any) -> None:
+        super().init_weights(*args, **kwargs)
+        nn.init.zeros_(self.logit_bias)  # The model is built on the meta device, so only this sets a value.
+
+    def forward(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        return torch.add(super().forward(*args, **kwargs), self.logit_bias)
 
 
 def gather(tensor: torch.Tensor) -> torch.Tensor:
@@ -117,6 +132,7 @@ spec = replace(
     build_loss_fn=build_loss,
 )
 register_train_spec("capped_llama", spec)
+register_train_spec("biased_llama", replace(spec, model_cls=BiasedLlama))
 
 
 @after_step

@@ -26,6 +26,24 @@ if torch.cuda.is_available():
     from only_on_nodes import kernel
 register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), model_cls=Mine))
 """
+ADDED_NORM = """from torchtitan.models.llama3 import Transformer
+from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
+class Mine(Transformer):
+    def __init__(self, args):
+        super().__init__(args)
+        self.added = torch.nn.RMSNorm(args.dim)
+    def init_weights(self):
+        super().init_weights()
+        {}
+register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), model_cls=Mine))
+"""
+OWN_OPTIMIZER = """from torchtitan.components.optimizer import OptimizersContainer as Container
+from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
+class Mine({base}):
+    def {method}(self): ...
+build = lambda parts, *_: {build}
+register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), build_optimizers_fn=build))
+"""
 GUARDED_IMPORT = "try: from only_on_nodes import kernel\nexcept ImportError:"
 
 
@@ -104,6 +122,41 @@ def test_name_that_a_star_import_may_define_is_only_a_warning(check: Check) -> N
     result = check(MODEL.format("kernel").replace("import kernel", "import *"), "--model.name=mine")
     assert not result["problems"]
     assert "own_module.py:6: NameError" in result["note"]
+
+
+@pytest.mark.parametrize(
+    ("line", "flag", "is_rejected"),
+    [
+        ("pass", "--model.sizes.tied_embeddings", True),
+        ("pass", "--model.flavor=8B", True),
+        ("pass", "--checkpoint.initial_load_path=step-1", False),
+        ("self.added.reset_parameters()", "--model.sizes.tied_embeddings", False),
+        ("self.added.weight.data.fill_(self.output.weight.std().item())", "--model.flavor=8B", False),
+    ],
+)
+def test_weight_that_init_weights_omits_is_named(check: Check, line: str, flag: str, is_rejected: bool) -> None:
+    problems = check(ADDED_NORM.format(line), "--model.name=mine", flag)["problems"]
+    assert ["init_weights does not set added.weight. " in problem for problem in problems] == [True] * is_rejected
+
+
+@pytest.mark.parametrize("method", ["state_dict", "step"])
+@pytest.mark.parametrize(
+    ("base", "build"),
+    [("Container", "Mine(parts, torch.optim.AdamW, {})"), ("torch.optim.AdamW", "Container(parts, Mine, {})")],
+)
+def test_own_state_dict_of_an_optimizer_gets_a_warning(check: Check, base: str, build: str, method: str) -> None:
+    result = check(OWN_OPTIMIZER.format(base=base, build=build, method=method), "--model.name=mine")
+    assert not result["problems"]
+    assert ("never calls Mine.state_dict" in result["note"]) == (method == "state_dict")
+
+
+@pytest.mark.parametrize("is_custom", [False, True])
+def test_own_learning_rate_schedule_is_detected(check: Check, is_custom: bool) -> None:
+    text = MODEL.format("")
+    if is_custom:
+        stock = "get_train_spec('llama3').build_lr_schedulers_fn"
+        text = text.replace("model_cls=Mine", f"build_lr_schedulers_fn=lambda *args: {stock}(*args)")
+    assert check(text, "--model.name=mine")["has_custom_schedule"] == is_custom
 
 
 def test_sizes_apply_to_any_model_with_the_arguments_of_llama(check: Check) -> None:

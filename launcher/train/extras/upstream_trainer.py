@@ -19,6 +19,7 @@ from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.titan import device_mesh
 from launcher.train.titan.config import model_arguments
 from launcher.train.titan.titan_model import TitanModel
+from launcher.train.titan.weight_init import init_weights
 
 
 class UpstreamTrainer(train.Trainer):
@@ -53,12 +54,11 @@ class UpstreamTrainer(train.Trainer):
         model = self.job_config.model
         sizes = model_arguments(self.job_config, spec)
         is_tied = getattr(sizes, "enable_weight_tying", False)
+        parallelize = functools.partial(_parallelize_tied, spec.parallelize_fn) if is_tied else spec.parallelize_fn
         self._spec = dataclasses.replace(
             spec,
             model_args={model.flavor: sizes},
-            parallelize_fn=functools.partial(_parallelize_tied, spec.parallelize_fn)
-            if is_tied
-            else spec.parallelize_fn,
+            parallelize_fn=functools.partial(_parallelize_with_checked_init, parallelize),
             build_tokenizer_fn=None,
             build_dataloader_fn=None,
         )
@@ -71,6 +71,13 @@ class UpstreamTrainer(train.Trainer):
         loss = super().forward_backward_step(**micro_batch)
         self.losses.append(loss.detach())
         return loss
+
+
+def _parallelize_with_checked_init(parallelize: Callable[..., Any], module: Any, dims: Any, config: JobConfig) -> Any:
+    """Shard a model, and patch its ``init_weights`` to reject the tensors that it leaves unset."""
+    model = parallelize(module, dims, config)
+    model.init_weights = functools.partial(init_weights, model, model.init_weights, config)
+    return model
 
 
 def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *args: Any) -> Any:

@@ -8,13 +8,21 @@ from collections.abc import Callable, Iterable, Sequence
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
 
 from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.train.gradients.shards import local_shard
 from launcher.train.gradients.weight_hash import weight_hash
+from launcher.train.models.custom_code import is_custom
 
 #: The second step shows whether the first one has created all of the state.
 TRIAL_STEPS = 2
+
+
+def is_custom_container(container: Optimizer) -> bool:
+    """Return whether torchtitan's optimizer container runs a user's code in a step."""
+    hooks = [*container._optimizer_step_pre_hooks.values(), *container._optimizer_step_post_hooks.values()]
+    return any(map(is_custom, [type(container), *hooks]))
 
 
 def take_trial_steps(weights: Sequence[torch.Tensor], step: Callable[[], object]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ import torch.distributed.checkpoint as dcp
 from torch.optim.lr_scheduler import LambdaLR, StepLR
 
 from launcher.common.protocol.exit_causes import RankExit
+from tests.support.paths import REPOSITORY
 from tests.support.rank_processes import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
@@ -64,6 +66,16 @@ def adam_with_hook(groups: Any, lr: float) -> Any:
     return optimizer
 
 
+def adam_with_documented_ema(groups: Any, lr: float) -> Any:
+    guide = (REPOSITORY / "docs/guides/extending.md").read_text()
+    (code,) = [block for block in re.findall(r"```python\n(.*?)```", guide, re.DOTALL) if "def update_ema" in block]
+    optimizer = torch.optim.AdamW(groups, lr)
+    names = {"torch": torch, "build_optimizers": lambda: [optimizer]}
+    exec(code, names)
+    names["build_with_ema"]()
+    return optimizer
+
+
 OPTIMIZERS = {
     **{
         name: kind
@@ -75,6 +87,7 @@ OPTIMIZERS = {
     "hook": adam_with_hook,
     "example": example_muon,
     "counting": Counting,
+    "documented EMA": adam_with_documented_ema,
 }
 
 
@@ -83,7 +96,9 @@ def build_plain(kind: Any) -> tuple[Any, Any]:
     return module, kind([{"params": [weight]} for weight in module], lr=0.1)
 
 
-def build_model(kind: Any, scheduler: Any = lambda optimizer: LambdaLR(optimizer, SCHEDULES)) -> Any:
+def build_model(
+    kind: Any, scheduler: Any = lambda optimizer: LambdaLR(optimizer, SCHEDULES), container: Any = None
+) -> Any:
     from torchtitan.components.optimizer import OptimizersContainer
 
     from launcher.train.models.replica_model import ReplicaModel
@@ -96,7 +111,7 @@ def build_model(kind: Any, scheduler: Any = lambda optimizer: LambdaLR(optimizer
     module, optimizer = build_plain(kind)
     model = Matrices()
     model.parts = [module]
-    model.optimizer = OptimizersContainer([module], lambda _: optimizer, {})
+    model.optimizer = (container or OptimizersContainer)([module], lambda _: optimizer, {})
     model._init_schedules([scheduler(optimizer)])
     model._init_optimizer_state()
     return model
@@ -137,6 +152,9 @@ def test_steps_match_plain_pytorch_after_heal_and_resume(tmp_path: Path, name: s
     assert resumed.load(tmp_path) == (stop, 0)
     for model in source, new, ahead, resumed:
         assert train(model, range(stop, 7)) == expected[stop:]
+        if name == "documented EMA":
+            averages = [state["ema"].tolist() for state in model.optimizer.optimizers[0].state.values()]
+            assert averages == [state["ema"].tolist() for state in optimizer.state.values()]
 
 
 def test_adamw_keeps_its_checkpoint_keys() -> None:
@@ -170,6 +188,46 @@ def test_checkpoint_with_separate_entries_for_python_values_loads(tmp_path: Path
 def test_state_that_cannot_be_carried_is_rejected_at_startup(extra: Callable[..., object], problem: str) -> None:
     with pytest.raises(RankExit, match=problem):
         build_model(partial(Counting, extra=extra))
+
+
+def adam_in_container(before_step: Callable[[Any], object], *, is_hook: bool = False) -> Any:
+    from torchtitan.components.optimizer import OptimizersContainer
+
+    class Container(OptimizersContainer):
+        def step(self) -> None:
+            before_step(self.optimizers[0])
+            super().step()
+
+    def with_hook(*arguments: Any) -> Any:
+        container = OptimizersContainer(*arguments)
+        container.register_step_pre_hook(lambda *_: before_step(container.optimizers[0]))
+        return container
+
+    return build_model(torch.optim.AdamW, container=with_hook if is_hook else Container)
+
+
+@pytest.mark.parametrize("is_hook", [False, True])
+def test_container_is_rejected_only_if_its_own_state_changes_the_steps(is_hook: bool) -> None:
+    steps = []
+
+    def warm_up_momentum(adam: Any) -> None:
+        steps.append(1)
+        adam.param_groups[0]["betas"] = (0.1 * len(steps), 0.95)
+
+    with pytest.raises(RankExit, match=r"state outside optimizer\.state"):
+        adam_in_container(warm_up_momentum, is_hook=is_hook)
+    harmless, plain = adam_in_container(steps.append, is_hook=is_hook), build_model(torch.optim.AdamW)
+    assert train(harmless, range(3)) == train(plain, range(3))
+    assert harmless.named_state(0, 0).keys() == plain.named_state(0, 0).keys()
+
+
+def test_state_that_a_container_adds_to_adam_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    def add_average(adam: Any) -> None:
+        for weight, state in adam.state.items():
+            state.setdefault("ema", weight.detach().clone())
+
+    adam_in_container(add_average)
+    assert "adds state['ema'], which starts at zero" in capsys.readouterr().err
 
 
 def test_scheduler_with_its_own_state_is_rejected() -> None:
