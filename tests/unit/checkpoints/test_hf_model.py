@@ -67,6 +67,8 @@ def test_sizes_from_hf_config_rejects_unsupported_or_invalid_values(change: dict
 
 
 def test_missing_or_truncated_hf_weight_files_are_rejected(tmp_path: Path) -> None:
+    assert f"copy the model's config.json into {tmp_path}" in compatibility_problem(tmp_path, LLAMA_1B_CONFIG)
+    (tmp_path / "config.json").write_text("{")
     assert f"cannot read {tmp_path / 'config.json'}" in compatibility_problem(tmp_path, LLAMA_1B_CONFIG)
 
     write_model(tmp_path, LLAMA_1B_CONFIG)
