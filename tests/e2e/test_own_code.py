@@ -29,6 +29,10 @@ def add_cache(step):
     if torch.distributed.get_rank() == 1:
         step.model_parts[0].register_buffer("cache", torch.zeros(3), persistent=False)
 """
+BUGGY_OPTIMIZER = """import tiny_llama, torch
+torch.optim.AdamW.step = lambda self: 1 / 0
+torch.optim.AdamW.state_dict = lambda self: {}
+"""
 #: This exceeds the stall timeout, and the groups differ by more than the all-reduce timeout.
 SLOW_CALLBACK = """
 import time, torch
@@ -74,6 +78,17 @@ def test_rehearsal_of_all_six_changes_reaches_the_weights_of_an_undisturbed_run(
     assert "sample after step 2: 'The" in log
     assert "own metrics after step 2: weight_norm = " in log
     assert '"kind":"heal"' in disturbed.events(1).read_text()
+
+
+@pytest.mark.release
+def test_rehearsal_prints_the_traceback_of_a_crash_and_leaves_a_failed_run(workspace: Workspace) -> None:
+    (workspace.root / "buggy.py").write_text(BUGGY_OPTIMIZER)
+    command = "python examples/rehearse.py --experimental.custom_import buggy 2>&1; echo exit code $?"
+    output = workspace.sh("bash", "-c", command, timeout=200)
+    assert re.search(
+        r'never calls AdamW.state_dict.*buggy.py", line 2.*ZeroDivisionError.*FAILED: .*exit code 1', output, re.DOTALL
+    )
+    assert Run(workspace.outputs.find(None)).status()["verdict"] == "failed"
 
 
 @pytest.mark.release
