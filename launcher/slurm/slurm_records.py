@@ -68,6 +68,8 @@ class Job:
     """Whether the job may start in several partitions. Slurm then reports the pending reason for only one of them."""
     name_override: str = ""
     """The job's Slurm ID if it is a run by itself (`launcher run`). If empty, `name` is derived from the index."""
+    is_local: bool = False
+    """Whether this is the simulated task of a run without Slurm, which nothing can requeue once it has ended."""
     duplicates: tuple[Job, ...] = ()
     """Other active tasks of the same replica group, as while the guardian replaces a task."""
     ended: tuple[Job, ...] = ()
