@@ -1,4 +1,4 @@
-"""A recipe's restart from its own checkpoints."""
+"""A recipe's first start, and its restart from its own checkpoints."""
 
 from __future__ import annotations
 
@@ -8,6 +8,28 @@ import signal
 from launcher.common.events.launcher_log import read_recent_events
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal
+
+ADDED_BUFFER = """
+import torch
+from torchtitan.models.common.decoder import Decoder
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel as recipe
+
+build = Decoder.__init__
+
+def build_with_buffer(self, *args, **kwargs):
+    build(self, *args, **kwargs)
+    self.register_buffer("scale", torch.ones(8))
+
+Decoder.__init__ = build_with_buffer
+"""
+
+
+def test_recipe_with_a_buffer_that_is_never_initialized_does_not_train(workspace, tmp_path):
+    (workspace.root / "added_buffer.py").write_text(ADDED_BUFFER)
+    options = "configs/debug-recipe.toml", "--replicas=1", "--recipe=added_buffer:recipe", "--ranks-per-node=1"
+    terminal = Terminal(workspace, tmp_path / "terminal", *options, "--device=cpu", "--", "--training.steps=2")
+    assert terminal.wait_for_exit(300) != 0
+    assert "init_weights does not set scale" in terminal.text
 
 
 def test_recipe_waits_for_shards_that_are_briefly_missing(workspace, tmp_path):

@@ -46,7 +46,7 @@ def add_weight(model: nn.Module) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64, torch.int64, torch.bool])
 @pytest.mark.parametrize("shape", [(), (3, 4)])
 def test_unset_buffer_of_any_type_is_found(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
-    from launcher.train.titan.weight_init import find_unset_tensors
+    from launcher.train.models.weight_init import find_unset_tensors
 
     module = nn.Module()
     module.register_buffer("added", torch.ones(shape, dtype=dtype).t())
@@ -110,8 +110,8 @@ def test_stock_model_keeps_its_initial_weights_and_gets_a_router_bias(
 ) -> None:
     from torchtitan.protocols.train_spec import get_train_spec
 
+    from launcher.train.models.weight_init import init_weights
     from launcher.train.titan.config import build_meta_model, load_config
-    from launcher.train.titan.weight_init import init_weights
 
     for size, value in {"n_layers": 2, "moe_inter_dim": 16}.items():
         monkeypatch.setattr(get_train_spec(name).model_args[flavor], size, value, raising=False)

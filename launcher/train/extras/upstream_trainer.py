@@ -16,10 +16,10 @@ from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.train.models import model_extensions
 from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.models.weight_init import init_weights
 from launcher.train.titan import device_mesh
 from launcher.train.titan.config import model_arguments
 from launcher.train.titan.titan_model import TitanModel
-from launcher.train.titan.weight_init import init_weights
 
 
 class UpstreamTrainer(train.Trainer):
