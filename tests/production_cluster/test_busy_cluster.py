@@ -19,7 +19,7 @@ LIGHTHOUSE_UP = "launcher lighthouse up --detach"
 
 
 def test_run_finishes_despite_queue_reboot_and_power_loss_at_quota(start_cluster):
-    cluster = start_cluster(3, trainer=True, SlurmdTimeout=3000)
+    cluster = start_cluster(3, trainer=True, SlurmdTimeout=60)
     cluster.root("sacctmgr --immediate modify qos normal set MaxTRESPerUser=gres/gpu=16")
     first = cluster.sbatch(OTHER_JOB, "--exclusive", "--qos=high", user="bob")
     second = cluster.sbatch(OTHER_JOB, "--exclusive", "--qos=high", "--nodes=2", user="bob")
@@ -44,7 +44,7 @@ def test_run_finishes_despite_queue_reboot_and_power_loss_at_quota(start_cluster
     (spare,) = set(cluster.workers) - set(cluster.job(job, "%N").split())
     cluster.power_off(cluster.job(f"{job}_1", "%N"))
     commits = count_lines(COMMIT, run.events(1))
-    eventually(lambda: count_lines(COMMIT, run.events(1)) > commits, 240, "the replacement trains")
+    eventually(lambda: count_lines(COMMIT, run.events(1)) > commits, 240, "the group trains on the spare node")
     assert any(process.environ().get("FROM_PROFILE") for process in cluster.processes(spare))
 
     eventually(run.finished.exists, 300, "the run finishes")
