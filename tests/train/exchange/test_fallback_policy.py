@@ -130,6 +130,16 @@ def test_run_stays_on_fallback_transport_for_30_minutes_after_crashed_group_rejo
     assert run.negotiate() == [NCCL] * 3
 
 
+@pytest.mark.parametrize(("loses_member", "expected"), [(False, TCP), (True, OVERLAP)])
+def test_failed_heal_ends_nccl_unless_a_lost_member_explains_it(monkeypatch, loses_member, expected):
+    run = Run(3, monkeypatch)
+    run.negotiate()
+    run.policies[0].record_failed_heal()
+    if loses_member:
+        del run.groups[2]
+    assert set(run.negotiate()) == {expected}
+
+
 def test_group_that_lost_infiniband_port_exits_as_unhealthy_node_without_transport_fallback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
