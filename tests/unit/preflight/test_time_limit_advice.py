@@ -33,3 +33,11 @@ def test_plan_warns_of_costly_time_limits_until_its_advice_is_followed(tmp_path,
     flags = dict(re.findall(r"--(\S+) (\S+)", advice or ""))
     training = replace(training, batch_schedule=flags.get("batch-schedule", schedule))
     assert describe_time_limit_cost(settings, training, flags.get("time", limit)) == ""
+
+
+@pytest.mark.parametrize(("nodes_per_replica", "warns"), [(1, True), (4, False)])
+def test_groups_of_several_nodes_may_finish_before_the_time_limit(tmp_path, nodes_per_replica, warns):
+    """The run takes three hours with one node in each group."""
+    options = {"outputs": str(tmp_path), "replicas": 64, "nodes_per_replica": nodes_per_replica}
+    training = replace(TRAINING, steps=8000, micro_batches=64, tokens_per_step=2**22)
+    assert bool(describe_time_limit_cost(resolve_settings(options, {}), training, "1:00:00")) == warns
