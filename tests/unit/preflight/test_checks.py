@@ -96,6 +96,22 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
     )
 
 
+@pytest.mark.parametrize(
+    ("step_seconds", "groups", "warns"), [(130, 4, False), (140, 4, True), (600, 4, True), (600, 1, False)]
+)
+def test_preflight_warns_of_steps_that_outlast_the_timeout_within_a_group(monkeypatch, step_seconds, groups, warns):
+    tokens_per_gpu = 2048
+    monkeypatch.setattr(checks, "run_model_check", lambda *args: ModelCheckResult(speed=tokens_per_gpu / step_seconds))
+    flags = [f"--training.global_batch_size={16 * groups}", "--fault_tolerance.process_group_timeout_ms=30000"]
+
+    def advice(*more_flags: str) -> list[str]:
+        messages = run_preflight(*flags, *more_flags, groups=groups).messages
+        return re.findall(r"`-- (--comm.init_timeout_seconds=\d+)`", "\n".join(messages))
+
+    assert len(advice()) == warns
+    assert advice(*advice()) == []
+
+
 def test_preflight_of_replay_counts_only_the_tokens_of_its_batch_schedule() -> None:
     training = run_preflight("--training.steps=7", "--lr_scheduler.warmup_steps=1", batch_schedule="1:8,3:6,5:8")
 
