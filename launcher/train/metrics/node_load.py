@@ -1,6 +1,6 @@
 """Measure a rank's CPU contention and network throughput, so that the monitor can explain a slowdown.
 
-Linux maintains both counters anyway, so measuring them does not slow training.
+A report queries every socket of the process, so take it while the GPU has work queued.
 """
 
 from __future__ import annotations
