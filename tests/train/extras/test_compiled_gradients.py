@@ -1,6 +1,8 @@
 """The GPU check's comparison of gradients, on real models."""
 
+import math
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,12 +16,14 @@ pytestmark = pytest.mark.torch
 SMALL_MODEL = "--model.flavor=debugmodel", "--model.sizes.n_layers=2", "--training.seq_len=32", "--checkpoint.no_enable"
 
 
-def measure_in_process(flags, factor, _):
-    """Measure a model whose norm layers have the right output, but ``factor`` times the gradient."""
+def measure_in_process(flags, factor, region, _):
+    """Measure a model whose norm layers have the right output, but ``factor`` times the gradient in ``region``."""
     from launcher.train.extras.gpu_workloads.model_steps import measure_speed
 
     def forward(norm, values):
-        weight = norm.weight.detach() + factor * (norm.weight - norm.weight.detach())
+        factors = torch.ones_like(norm.weight)
+        factors[region] = factor
+        weight = norm.weight.detach() + factors * (norm.weight - norm.weight.detach())
         return torch.nn.functional.rms_norm(values, norm.normalized_shape, weight, norm.eps)
 
     if factor != 1:
@@ -27,17 +31,45 @@ def measure_in_process(flags, factor, _):
     return measure_speed(flags, SIMULATED_RANKS, micro_batches=2)
 
 
-def measure(config, *flags, factor=1):
+def measure(config, *flags, factor=1, region=...):
     flags = f"--job.config_file={REPOSITORY}/configs/{config}", *SMALL_MODEL, *flags
-    return run_in_processes(1, partial(measure_in_process, flags, factor))[0]
+    return run_in_processes(1, partial(measure_in_process, flags, factor, region))[0]
 
 
-def test_gradients_of_both_configs_match_unless_one_has_a_wrong_size_or_sign():
-    eager = measure(DEFAULT_CONFIG)
+@pytest.fixture(scope="module")
+def eager():
+    return measure(DEFAULT_CONFIG)
+
+
+def test_gradients_of_both_configs_match_unless_one_has_a_wrong_size_or_sign(eager):
     factors = 1, 1.1, 0.9, -1
     verdicts = [compare_gradients(eager, measure(FAST_CONFIG, "--compile.no_enable", factor=n)) for n in factors]
     assert [isinstance(verdict, Problem) for verdict in verdicts] == [False, True, True, True]
     assert all("in 5 of 21 weights" in verdict for verdict in verdicts[1:])
+
+
+def test_wrong_gradient_in_the_shard_of_another_rank_is_detected(eager):
+    last_shard = slice(-32, None)
+    faulty = measure(FAST_CONFIG, "--compile.no_enable", factor=-1, region=last_shard)
+    assert "in 5 of 21 weights" in compare_gradients(eager, faulty)
+
+
+def measure_single_elements(_):
+    """Return the norm of the compared values for gradients that are 3 in one element, and otherwise 0."""
+    from launcher.train.extras.gpu_workloads.model_steps import _sample_gradients
+
+    layer = torch.nn.Linear(5_000_001, 1, bias=False)
+    model = SimpleNamespace(parts=[layer], device=torch.device("cpu"))
+    norms = []
+    for position in (0, 123_457, 5_000_000):
+        layer.weight.grad = torch.zeros_like(layer.weight)
+        layer.weight.grad[0, position] = 3
+        norms.append(math.hypot(*_sample_gradients(model)["weight"].values))
+    return norms
+
+
+def test_every_element_of_a_gradient_reaches_the_compared_values():
+    assert run_in_processes(1, measure_single_elements) == [[3, 3, 3]]
 
 
 @pytest.mark.release
