@@ -7,7 +7,7 @@ import argparse
 import subprocess
 import sys
 
-BENCHMARKS = ("step_cost", "large_heal", "goodput")
+BENCHMARKS = ("step_cost", "host_time", "large_heal", "goodput")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("machine", help="description of this machine for the results page")

@@ -1,4 +1,4 @@
-"""Measure how long a GPU would be idle while a trainer on CPU does its host work. See ``benchmarks/step_cost.py``.
+"""Measure how long a GPU would be idle while a trainer on CPU does its host work. See ``benchmarks/host_time.py``.
 
 The model of the GPU has three rules:
 
@@ -21,8 +21,9 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-#: Fused AdamW reads and writes 28 GB per GPU for Llama 3.1 8B on eight GPUs, at about 2.8 TB/s.
-OPTIMIZER_SECONDS = 0.010
+#: Fused AdamW reads and writes 7 GB per GPU for Llama 3.1 8B in a group of four nodes, at about 2.8 TB/s. In a smaller
+#: group, it takes longer and hides more of the host's work.
+OPTIMIZER_SECONDS = 0.0025
 
 
 class IdleDevice:

@@ -8,6 +8,7 @@ import gc
 import importlib
 import os
 import resource
+import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,9 +34,10 @@ M_MMAP_THRESHOLD = -3
 class Turns:
     """An optimizer hook that trains as many steps as the benchmark requests, sends their records, and then waits."""
 
-    def __init__(self, benchmark: Connection, device: idle_device.IdleDevice) -> None:
+    def __init__(self, benchmark: Connection, device: idle_device.IdleDevice, min_step_seconds: float) -> None:
         self._benchmark = benchmark
         self._device = device
+        self._min_step_seconds = min_step_seconds
         self._records: list[StepRecord] = []
         self._steps = 1
         self._previous_end = time.perf_counter()
@@ -44,6 +46,7 @@ class Turns:
         # Ignore torchtitan's container of optimizers, and the built-in trainer's check of a single tensor.
         if not isinstance(optimizer, torch.optim.AdamW) or len(optimizer.state) == 1:
             return
+        time.sleep(max(0.0, self._previous_end + self._min_step_seconds - time.perf_counter()))
         now = time.perf_counter()
         peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         idle = self._device.idle_before_latest_micro_batch
@@ -65,16 +68,25 @@ def run(
     os.environ.update(env)
     sys.argv = [system.name, *flags]
     resize_model(workload)
+    open_idle_sockets(workload.sockets)
     if workload.returns_freed_memory:
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)
 
     device = idle_device.IdleDevice()
     idle_device.attach(device)
-    register_optimizer_step_post_hook(Turns(benchmark, device))
+    register_optimizer_step_post_hook(Turns(benchmark, device, workload.min_step_seconds))
     if system.titan_trainer:
         run_torchtitan(system.titan_trainer)
     else:
         trainer.main()
+
+
+def open_idle_sockets(count: int) -> None:
+    """Open ``count`` connected sockets, which stay open until the process exits."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        for _ in range(count // 2):
+            socket.create_connection(server.getsockname(), timeout=60).detach()
+            server.accept()[0].detach()
 
 
 def resize_model(workload: Workload) -> None:

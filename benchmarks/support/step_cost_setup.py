@@ -34,6 +34,10 @@ class Workload(NamedTuple):
     """Whether the gradient buckets shrink with the model, so that they are as many as with Llama 3.1 8B."""
     returns_freed_memory: bool = False
     """Whether freed tensors go back to the kernel. That is slower, but the resident memory then has no unused gaps."""
+    sockets: int = 0
+    """Additional open sockets per rank, which stand for the connections of a large run."""
+    min_step_seconds: float = 0.0
+    """A step that is faster is followed by a sleep, so that periodic work recurs after as few steps as on a GPU."""
     micro_batches: int = 1
     """Micro-batches per group and step."""
     ranks: int = 2
@@ -41,7 +45,9 @@ class Workload(NamedTuple):
 
 
 #: Has the 291 tensors of Llama 3.1 8B, so the host does the same work as with that model, but almost no arithmetic.
-MANY_TENSORS = Workload(dim=16, layers=32, seq_len=16, is_one_fsdp_unit=True, has_scaled_buckets=True)
+MANY_TENSORS = Workload(
+    dim=16, layers=32, seq_len=16, is_one_fsdp_unit=True, has_scaled_buckets=True, sockets=400, min_step_seconds=1.4
+)
 #: Has 15 million parameters, so that copies of the gradients show in the time and in the memory.
 LARGE_TENSORS = Workload(dim=512, layers=4, seq_len=64)
 
