@@ -3,7 +3,7 @@
     python docs/getting-started/need.py                            # a replacement node is available immediately
     python docs/getting-started/need.py --queue 120                # a replacement node takes two hours
     python docs/getting-started/need.py --failures 24 --gpus 64    # nodes fail more often
-    python docs/getting-started/need.py --break-even               # the size from which replica groups save GPU time
+    python docs/getting-started/need.py --break-even               # the sizes at which replica groups save GPU time
 
 Times are in minutes unless another unit is given. Replica groups have one, two, four or eight nodes, whichever is the
 largest size that leaves at least 16 groups. The model is in launcher/jobs/lost_time.py, and needs only the standard
@@ -17,6 +17,7 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import fields, replace
+from itertools import product
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # The root of a clone, in which nothing has to be installed.
@@ -27,6 +28,10 @@ from launcher.jobs.lost_time import GPUS_PER_NODE, MINUTES_PER_DAY, Assumptions,
 #: The tables also show a batch that is this many times as large, and a replacement node that takes this long.
 LARGE_BATCH_FACTOR = 8
 SLOW_REPLACEMENT_MINUTES = 240
+#: The pause of replica groups at a failure if NCCL reconnects slowly.
+LONG_PAUSE_MINUTES = 0.5
+#: The sizes in the break-even table. They end at the practical limit of 64 groups.
+COMPARED_NODE_COUNTS = (2, 8, 16, 32, 64, 128, 256, 512)
 MAX_GPUS = 16384
 #: A shorter time limit leaves no time for training between the start and the notice.
 MIN_LIMIT_MINUTES = 20
@@ -44,12 +49,21 @@ SYSTEMS: dict[str, Callable[[Scenario], float]] = {
 }
 
 
+def list_worse_cases(assumed: Assumptions) -> dict[str, Assumptions]:
+    """Vary the two costs of replica groups that no GPU has confirmed. A lead that either one removes is a tie."""
+    return {
+        "Twice the host time": replace(assumed, host=2 * assumed.host),
+        "A pause of 30 s": replace(assumed, pause=LONG_PAUSE_MINUTES),
+    }
+
+
 def calculate_column(nodes: int, assumed: Assumptions) -> dict[str, float]:
     """Map the label cells of each row to the share of time lost."""
     base = Scenario(nodes=nodes, assumed=assumed, gigabytes_per_second=assumed.network)
     slow = replace(base, assumed=replace(assumed, queue=SLOW_REPLACEMENT_MINUTES))
     cases = [
         ("Base case", base, list(SYSTEMS)),
+        *((case, replace(base, assumed=worse), [ELASTIC]) for case, worse in list_worse_cases(assumed).items()),
         ("A node takes 4 hours", slow, [SCRIPT, "NVRx", FIXED, ELASTIC]),
         ("Eightfold batch", replace(base, batch_factor=LARGE_BATCH_FACTOR), [SCRIPT, ELASTIC]),
         ("No overlap", replace(base, overlaps=False), [ELASTIC]),
@@ -72,11 +86,14 @@ def print_losses(gpus: list[int], assumed: Assumptions) -> None:
     print("|---" * (2 + len(gpus)) + "|")
     for labels in columns[0]:
         print(f"| {labels} | " + " | ".join(format_percent(column[labels]) for column in columns) + " |")
+    runs = [Scenario(nodes=count // GPUS_PER_NODE, assumed=assumed) for count in gpus]
+    saves = [f"{lost_time.save_downtime(run):.2%}" for run in runs]
+    print("| | *Saves, included for replica groups* | " + " | ".join(saves) + " |")
     days = [1 / assumed.failures_per_minute(count // GPUS_PER_NODE) / MINUTES_PER_DAY for count in gpus]
     print("| | *Days between failures* | " + " | ".join(f"{interval:.3g}" for interval in days) + " |")
 
-    for count in gpus:
-        step = Scenario(nodes=count // GPUS_PER_NODE, assumed=assumed).step
+    for count, run in zip(gpus, runs, strict=True):
+        step = run.step
         if step.micro_batches % step.groups:
             print(
                 f"\nOn {count} GPUs, {step.groups} replica groups cannot share the default {step.micro_batches} "
@@ -85,18 +102,33 @@ def print_losses(gpus: list[int], assumed: Assumptions) -> None:
             )
 
 
+def compare_with_peer(run: Scenario, peer: Callable[[Scenario], float]) -> str:
+    """Return whether replica groups win, tie or lose."""
+    peer_loss = peer(run)
+    if lost_time.replica_group_loss(run) >= peer_loss:
+        return "Loss"
+    worse_runs = (replace(run, assumed=worse) for worse in list_worse_cases(run.assumed).values())
+    return "Win" if all(lost_time.replica_group_loss(worse) < peer_loss for worse in worse_runs) else "Tie"
+
+
 def print_break_even(assumed: Assumptions) -> None:
-    """Print the sizes from which replica groups lose less than each peer, on InfiniBand."""
-    print("| Batch | Wait for a node | Against a requeue script | Against NVRx |", "|---" * 4 + "|", sep="\n")
-    never = f"Not up to {GPUS_PER_NODE * lost_time.COMPARED_NODE_COUNTS[-1]:,} GPUs"
-    batches = [("Fixed", 1, False), ("Elastic", 1, True), ("Elastic, eightfold", LARGE_BATCH_FACTOR, True)]
-    for batch, factor, is_elastic in batches:
-        for wait, minutes in {"None": 0, "4 hours": SLOW_REPLACEMENT_MINUTES}.items():
-            cells = []
-            for peer in (lost_time.hsdp_loss, lost_time.nvrx_loss):
-                nodes = lost_time.break_even_nodes(replace(assumed, queue=minutes), factor, peer, is_elastic=is_elastic)
-                cells.append(f"{GPUS_PER_NODE * nodes:,} GPUs" if nodes else never)
-            print(f"| {batch} | {wait} | {' | '.join(cells)} |")
+    """Print at which sizes replica groups with the elastic batch lose less time than each peer, on InfiniBand."""
+    sizes = " | ".join(f"{GPUS_PER_NODE * nodes:,}" for nodes in COMPARED_NODE_COUNTS)
+    print(f"| Batch | Wait for a node | Against | {sizes} GPUs |")
+    print("|---" * (3 + len(COMPARED_NODE_COUNTS)) + "|")
+    batches = {"Default size": 1, "Eightfold": LARGE_BATCH_FACTOR}
+    waits = {"None": 0, "4 hours": SLOW_REPLACEMENT_MINUTES}
+    peers = {"Requeue script": lost_time.hsdp_loss, "NVRx": lost_time.nvrx_loss}
+    for batch, wait, peer in product(batches, waits, peers):
+        run = Scenario(
+            nodes=COMPARED_NODE_COUNTS[0],
+            assumed=replace(assumed, queue=waits[wait]),
+            batch_factor=batches[batch],
+            gigabytes_per_second=assumed.network,
+            is_elastic=True,
+        )
+        cells = [compare_with_peer(replace(run, nodes=nodes), peers[peer]) for nodes in COMPARED_NODE_COUNTS]
+        print(f"| {batch} | {wait} | {peer} | {' | '.join(cells)} |")
 
 
 def main() -> None:

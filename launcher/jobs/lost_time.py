@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
@@ -16,7 +16,11 @@ from launcher.data.step_layout import closest_even_share
 from launcher.extras.estimates.step_time import (
     BACKWARD_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
+    HOST_SECONDS,
     INFINIBAND_GPU_BANDWIDTH,
+    PLAN_SECONDS_PER_SHARD,
+    SAVE_SECONDS_PER_SHARD,
+    SAVE_SECONDS_PER_TENSOR,
     TAIL_SECONDS,
     NetworkModel,
     StepCostModel,
@@ -30,11 +34,13 @@ ADVISED_GROUPS = 16
 LARGE_GROUP_NODES = 8
 #: The numbers of spare nodes from which a job that needs all of its nodes picks the best.
 SPARE_COUNTS = range(7)
-#: The node counts at which the two ways of training are compared to find the break-even size. They end at the
-#: practical limit of 64 groups.
-COMPARED_NODE_COUNTS = (2, 4, 8, 16, 32, 64, 96, 128, 192, 256, 384, 512)
 #: Time for the checkpoint that a job without replica groups saves before its time limit.
 FINAL_SAVE_MINUTES = 2
+#: Steps between the saves of replica groups. Groups of one node follow the shipped configs, and larger ones the manual.
+SHIPPED_SAVE_INTERVAL = 500
+LARGE_GROUP_SAVE_INTERVAL = 3000
+#: Assumed bytes per second at which a node copies its state from the GPUs to pinned memory.
+STAGING_NODE_BANDWIDTH = GPUS_PER_NODE * 20e9
 #: Numbers of missing groups that are less likely than this are ignored.
 MIN_PROBABILITY = 1e-5
 
@@ -78,6 +84,10 @@ class Assumptions:
     hidden: float = assume(0.91, "maximum seconds of gradient exchange that overlap with the backward pass")
     # Like `pause`, this comes from the goodput benchmark. The first node's heartbeats hide a power loss of the others.
     multinode: float = assume(0.05, "additional pause if the lost replica group has several nodes")
+    # The Python code of replica groups.
+    host: float = assume(1000 * HOST_SECONDS, "milliseconds per step for which the kit's Python code idles the GPUs")
+    tensors: float = assume(291, "number of the model's weights")
+    interval: float = assume(0, "steps between the checkpoints of replica groups, or 0 to follow the manual")
 
     @property
     def detection(self) -> float:
@@ -120,6 +130,7 @@ class Scenario:
             total_compute_seconds=micro_batches * self._micro_batch_seconds,
             gradient_bytes=1e9 * self.assumed.gradients / size,
             nodes_per_group=size,
+            host_seconds=self.assumed.host / 1000,
         )
 
     @property
@@ -224,7 +235,25 @@ def replica_group_loss(scenario: Scenario) -> float:
     )
     pause = assumed.pause + (assumed.multinode if step.nodes_per_group > 1 else 0)
     ideal_seconds = step.total_compute_seconds / step.groups
-    return 1 - ideal_seconds * batches_per_second / (1 + assumed.failures_per_minute(scenario.nodes) * pause)
+    downtime = assumed.failures_per_minute(scenario.nodes) * pause + save_downtime(scenario)
+    return 1 - ideal_seconds * batches_per_second / (1 + downtime)
+
+
+def save_downtime(scenario: Scenario) -> float:
+    """Return the time that replica groups wait for saves, per unit of training time.
+
+    A save holds the GIL, so its whole CPU time counts. The saving group plans again after each time limit.
+    """
+    assumed, step = scenario.assumed, scenario.step
+    shards = assumed.tensors * step.nodes_per_group * GPUS_PER_NODE
+    state_bytes = 3 * step.gradient_bytes  # The weights and Adam's two moments.
+    cpu_seconds = assumed.tensors * SAVE_SECONDS_PER_TENSOR + shards * SAVE_SECONDS_PER_SHARD
+    save_seconds = cpu_seconds + state_bytes / STAGING_NODE_BANDWIDTH
+
+    advised_interval = SHIPPED_SAVE_INTERVAL if step.nodes_per_group == 1 else LARGE_GROUP_SAVE_INTERVAL
+    seconds_between_saves = (assumed.interval or advised_interval) * step.seconds(scenario.network)
+    seconds_between_plans = 60 * (assumed.limit or assumed.days * MINUTES_PER_DAY)
+    return save_seconds / seconds_between_saves + shards * PLAN_SECONDS_PER_SHARD / seconds_between_plans
 
 
 def _missing_group_shares(scenario: Scenario) -> dict[int, float]:
@@ -247,22 +276,3 @@ def _missing_group_shares(scenario: Scenario) -> dict[int, float]:
         for restarting, share in time_limits.missing_group_shares(run).items():
             shares[failed + restarting] += chance * share
     return shares
-
-
-def break_even_nodes(
-    assumed: Assumptions, batch_factor: int, peer_loss: Callable[[Scenario], float], *, is_elastic: bool
-) -> int | None:
-    """Return the node count from which replica groups always lose less than a peer."""
-    smallest = None
-    for nodes in reversed(COMPARED_NODE_COUNTS):
-        scenario = Scenario(
-            nodes=nodes,
-            assumed=assumed,
-            batch_factor=batch_factor,
-            gigabytes_per_second=assumed.network,
-            is_elastic=is_elastic,
-        )
-        if replica_group_loss(scenario) >= peer_loss(scenario):
-            break
-        smallest = nodes
-    return smallest
