@@ -1,6 +1,6 @@
 """Measure the Python work that keeps a GPU waiting: between two steps, and during a checkpoint save.
 
-    python -m benchmarks.host_time [--groups 2,8] [--keep MACHINE]
+    python -m benchmarks.host_time [--groups 2,4] [--keep MACHINE]
 
 The last table has the constants of the cost model (``launcher/extras/estimates/step_time.py``) that follow from the
 result. ``support/idle_device.py`` and ``support/save_cost.py`` describe the methods. The ranks log to
@@ -20,7 +20,7 @@ from benchmarks.support import save_cost
 from benchmarks.support.results import format_table, keep
 from benchmarks.support.step_cost_setup import BUILTIN_TRAINER, MANY_TENSORS, PLAIN_HSDP, STOCK_TORCHFT, System
 
-#: The steps that are measured. All systems log every tenth step, and the kit also has work that recurs every 10 or 15 s.
+#: The measured steps. All systems log every tenth step, and the kit also has work that recurs every 10 or 15 s.
 IDLE_STEPS = {PLAIN_HSDP: 10, STOCK_TORCHFT: 10, BUILTIN_TRAINER: 30}
 WARM_UP_STEPS = 2
 #: The model, its layers and the ranks of the saving group.
@@ -94,7 +94,7 @@ def format_tables(idle_ms: IdleTimes, saves: Sequence[SaveCost]) -> dict[str, st
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
-        "--groups", type=step_cost.parse_counts, default="2,8", help="numbers of groups, each at least 2"
+        "--groups", type=step_cost.parse_counts, default="2,4", help="numbers of groups, each at least 2"
     )
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
