@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-from collections import defaultdict
 from collections.abc import Sequence
 
 from benchmarks.support.results import format_table
@@ -70,19 +69,6 @@ def _stops_without_login_node(records: Sequence[Record], system: str) -> bool:
     return min(losses(records, system, LOGIN_NODE_LOSS.name), default=0) >= 60 * REBOOT_MINUTES
 
 
-def outage_table(records: Sequence[Record]) -> str:
-    """Split the time lost to the long outage, for the systems that train smaller steps while a group is missing."""
-    rows = [["", LONG_ABSENCE.name, "Missing node's share", "Software's share"]]
-    splits: defaultdict[str, list[tuple[float, float, float]]] = defaultdict(list)
-    for record in records:
-        if node_share := record["missing_group_seconds"].get(LONG_ABSENCE.name):
-            total = record["lost_seconds"][LONG_ABSENCE.name]
-            splits[record["system"]].append((total, node_share, total - node_share))
-    for system, runs in splits.items():
-        rows.append([system, *map(format_losses, zip(*runs, strict=True))])
-    return format_table(rows)
-
-
 def tcp_step_table(records: Sequence[Record]) -> str:
     rows = [["", "Step without failures, TCP only"]]
     for record in records:
@@ -93,4 +79,4 @@ def tcp_step_table(records: Sequence[Record]) -> str:
 
 def format_tables(records: Sequence[Record]) -> dict[str, str]:
     """Return the tables by their names on the results page."""
-    return {"losses": measured_table(records), "outage": outage_table(records), "TCP steps": tcp_step_table(records)}
+    return {"losses": measured_table(records), "TCP steps": tcp_step_table(records)}
