@@ -87,6 +87,7 @@ def test_charts_and_job_logs_show_a_lost_group_a_rollback_and_a_resume(
         for checkpoint in first.checkpoints.glob("step-*"):  # The rollback must include the smaller steps.
             if checkpoint.name != "step-4":
                 shutil.rmtree(checkpoint, ignore_errors=True)
+        first.mark_saved(4)
         wait_for_shared_steps(first, attempt=3, count=12)
         stop(terminal)
         terminal = Terminal(shell, tmp_path / "second", f"--resume={first.name}")
