@@ -1,6 +1,6 @@
 """Run the published timing benchmarks in sequence: ``python -m benchmarks "2 cores, Debian 12"``.
 
-The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for about three hours.
+The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for about four hours.
 """
 
 import argparse
@@ -14,4 +14,4 @@ parser.add_argument("machine", help="description of this machine for the results
 machine = parser.parse_args().machine
 for name in BENCHMARKS:
     argv = [sys.executable, "-m", f"benchmarks.{name}", f"--keep={machine}"]
-    subprocess.run(argv, check=True, timeout=3 * 3600)
+    subprocess.run(argv, check=True, timeout=5 * 3600)

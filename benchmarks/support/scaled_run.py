@@ -73,13 +73,16 @@ def _mark_down(run: ScaledRun, victim: Process) -> None:
     run.cluster.root(f"scontrol update nodename={victim.host} state=down reason=benchmark")
 
 
-def _keep_down(run: ScaledRun, victim: Process) -> None:
-    """Mark a node as down, and withhold it and the spare nodes for a while."""
+def _cut_power_without_spare(run: ScaledRun, victim: Process) -> None:
+    """Withhold the spare nodes, and cut a node's power for a while."""
     spare_nodes = run.cluster.root("sinfo --noheader --states=idle --format=%N")
     run.cluster.root(f"scontrol update nodename={spare_nodes} state=drain reason=benchmark")
-    _mark_down(run, victim)
+    run.cluster.power_off(victim.host)
     time.sleep(60 * ABSENCE_MINUTES)
-    run.cluster.root(f"scontrol update nodename={victim.host} state=resume")
+    run.cluster.power_on(victim.host)
+    run.throttle_link(victim.host)
+    # The step logs identify a rank by its host and PID, so the node must not use its earlier PIDs again.
+    run.cluster.root(f"echo {victim.pid} >/proc/sys/kernel/ns_last_pid", on=victim.host)
 
 
 def _reboot_login_node(run: ScaledRun, victim: Process) -> None:
@@ -94,7 +97,7 @@ def _reboot_login_node(run: ScaledRun, victim: Process) -> None:
 KILL = Event("Rank killed", lambda run, victim: run.cluster.run(f"kill -KILL {victim.pid}", on=victim.host))
 HANG = Event("Rank hung", _stall(1e6))
 NODE_DOWN = Event("Node marked down", _mark_down)
-LONG_ABSENCE = Event(f"Node down for {ABSENCE_MINUTES} min", _keep_down)
+LONG_ABSENCE = Event(f"Power loss, node gone for {ABSENCE_MINUTES} min", _cut_power_without_spare)
 LOGIN_NODE_LOSS = Event(f"Login node down for {REBOOT_MINUTES} min", _reboot_login_node, is_fatal=False)
 KILL_OVER_TCP = KILL._replace(name="Rank killed, TCP only")
 POWER_LOSS = Event("Power loss", lambda run, victim: run.cluster.power_off(victim.host))
@@ -125,17 +128,17 @@ class ScaledRun:
             system.submit(cluster, network)
         if system.heals_in_first_step:  # Healing all groups from one would exceed the timeout on a throttled link.
             self.wait_for_full_steps(1, after=0.0)
-        self._throttle_links()
+        for worker in cluster.workers:
+            self.throttle_link(worker)
 
         steps = self.wait_for_full_steps(UNTIMED_STEPS + TIMED_STEPS, after=time.time())[-TIMED_STEPS - 1 :]
         self.step_seconds = [round(step.t - previous.t, 3) for previous, step in itertools.pairwise(steps)]
 
-    def _throttle_links(self) -> None:
-        """Limit the workers' links, with a queue that is long enough not to drop packets."""
+    def throttle_link(self, worker: str) -> None:
+        """Limit a worker's link, with a queue that is long enough not to drop packets."""
         commands = partial(scaled_link_commands, bytes_per_second=self.network.value)
-        for worker in self.cluster.workers:
-            self.cluster.root(commands("eth0"), on=worker)
-            self.cluster.root(commands(worker))  # The switch's port limits what the node receives.
+        self.cluster.root(commands("eth0"), on=worker)
+        self.cluster.root(commands(worker))  # The switch's port limits what the node receives.
 
     def steps(self) -> list[Step]:
         return read_steps(self.cluster.home / "steps", counts_first_steps=not self.system.heals_in_first_step)
