@@ -9,6 +9,7 @@ A stale view of the file system, an I/O error and a lack of memory all look like
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -101,4 +102,8 @@ def _set_aside(checkpoint: Path) -> None:
     """Rename a damaged checkpoint, so that its step can be saved again."""
     if dist.get_rank() == 0:
         with ignore_errors(OSError):  # Another group renamed it first, or the disk is read-only.
-            checkpoint.rename(checkpoint.with_name(f"{checkpoint.name}.damaged"))
+            taken = os.listdir(checkpoint.parent)
+            name = f"{checkpoint.name}.damaged"
+            while name in taken:  # An earlier save of this step was damaged too.
+                name += ".damaged"
+            checkpoint.rename(checkpoint.with_name(name))

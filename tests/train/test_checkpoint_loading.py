@@ -21,7 +21,7 @@ import pytest
 from launcher.checkpoints import on_disk
 from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.run.directory import RunDir
-from launcher.train.checkpoint import VerifyingReader
+from launcher.train.checkpoint import CorruptCheckpointError, VerifyingReader
 from launcher.train.runtime.recorder import Recorder
 from tests.support.real_groups import RANKS, Rank, run_groups
 from tests.support.short_training import METHOD_FLAGS
@@ -315,3 +315,36 @@ def test_quorum_tries_an_unreadable_later_checkpoint_again_before_it_renames_it(
     for names in {"step-2", "step-4"}, {"step-2", "step-4.damaged"}:
         assert saves.load_if_ahead(3) == 3
         assert set(os.listdir(folder / "checkpoint")) == names
+
+
+@pytest.mark.usefixtures("one_rank")
+def test_step_that_was_damaged_twice_is_saved_again_and_both_copies_are_kept(trainer, tmp_path):
+    flags = "--checkpoint.enable", "--checkpoint.interval=2"
+    folder = tmp_path / "run/checkpoint"
+    shard = folder / "step-4/__0_0.distcp"
+    trainer(*flags).run()
+    for _ in range(2):
+        shard.write_bytes(flip_bits(shard.read_bytes()))
+        trainer(*flags).run()
+
+    assert trainer(*flags).completed_steps == 4
+    assert len(list(folder.glob("step-4*.damaged"))) == 2
+
+
+def test_flipped_bit_anywhere_in_a_stored_tensor_raises_no_other_error_than_corruption(tmp_path):
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    dcp.save({"weight": torch.ones(4)}, checkpoint_id=tmp_path, no_dist=True)
+    (shard,) = tmp_path.glob("*.distcp")
+    content = shard.read_bytes()
+    detected = set()
+    for offset, byte in enumerate(content):
+        shard.write_bytes(content[:offset] + bytes([byte ^ 1]) + content[offset + 1 :])
+        try:
+            VerifyingReader(tmp_path).verify(0, 1)
+        except CorruptCheckpointError:
+            detected.add(offset)
+
+    values = content.index(torch.ones(4).numpy().tobytes())
+    assert detected >= set(range(values, values + 16))
