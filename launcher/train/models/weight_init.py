@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from launcher.checkpoints.on_disk import list_checkpoints
+from launcher.common.output import format_names
 from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.config.config_type import JobConfig
 from launcher.train.gradients.shards import local_shard
@@ -62,10 +63,9 @@ def describe_unset_tensors(module: nn.Module, unset: Sequence[str], *, loads_wei
     names = [name for name in unset if name not in loaded]
     if not names:
         return ""
-    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
     return (
-        f"the model's init_weights does not set {names[0]}{more}. Set every parameter and buffer there, for example "
-        "with reset_parameters(), because the values from __init__ are discarded (docs/guides/extending.md)"
+        f"the model's init_weights does not set {format_names(names, 1)}. Set every parameter and buffer there, for "
+        "example with reset_parameters(), because the values from __init__ are discarded (docs/guides/extending.md)"
     )
 
 
