@@ -33,7 +33,7 @@ pytestmark = pytest.mark.release
 #: The clone links to the tests' environment instead of installing its own, and the fake hub needs no login.
 OMITTED_COMMANDS = ("make setup && ", "hf auth login && ")
 #: Fits the real run into the sandbox.
-SMALLER_VALUES = {"--shards 70": "--shards 9", "--tasks 70": "--tasks 2", "0-7": "0-1", "steps 20000": "steps 3"}
+SMALLER_VALUES = {"--shards 80": "--shards 9", "--tasks 80": "--tasks 2", "0-7": "0-1", "steps 20000": "steps 3"}
 TINY_MODEL_FLAGS = (
     "--model.flavor debugmodel --training.seq_len 16 --training.global_batch_size 2 --compile.no-enable "
     "--training.mixed_precision_param float32"
