@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -160,12 +161,18 @@ def test_group_takes_over_lighthouse_whose_node_loses_power_and_lighthouse_up_mo
 
 def test_all_groups_restart_from_the_latest_checkpoint_while_the_server_is_briefly_away(run: Run) -> None:
     starts = [run.events("start", group)[-1] for group in (0, 1)]
-    for start in starts:  # Neither group may heal from the other.
-        run.cluster.run(f"kill -STOP {start['pid']}", on=start["host"])
-    saved = run.checkpoint_steps()
-    for start in starts:
-        run.cluster.run(f"kill -KILL {start['pid']}", on=start["host"])
-    run.cluster.control("pause", "nfs", "60")
+    earlier = max(run.checkpoint_steps(), default=0)
+
+    def new_checkpoints() -> list[int]:
+        return [step for step in run.checkpoint_steps() if step > earlier]
+
+    saved = eventually(new_checkpoints, 300, "a save completes, so the next one is ten steps away", interval=1)
+    with ThreadPoolExecutor() as pool:
+        outage = pool.submit(run.cluster.control, "pause", "nfs", "60")
+        for start in starts:  # Unlike alice's, root's shell does not start on NFS.
+            run.cluster.run(f"kill -KILL {start['pid']}", on=f"root@{start['host']}")
+        assert not outage.done()
+        outage.result()
 
     for group, start in enumerate(starts):
         run.wait_for_steps(group, start["attempt"])
