@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
+from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run, locate_checkpoint
 from launcher.run.directory import Outputs, RunDir
 from tests.support.checkpoint_runs import run_with_checkpoints
 from tests.support.data_files import write_checkpoint
@@ -78,3 +78,30 @@ def test_find_checkpoint_propagates_io_error_instead_of_treating_it_as_corruptio
     monkeypatch.setattr(Path, "open", fail)
     with pytest.raises(OSError, match=r"Input/output error: .*step-2/\.metadata"):
         find_checkpoint(corrupt_run)
+
+
+@pytest.mark.parametrize("by_path", [False, True])
+@pytest.mark.parametrize(
+    ("renamed", "saved_step", "warning"),
+    [
+        ("step-3.damaged", 0, "step-3.damaged. To try it, move it to a new directory as step-3,"),  # Before 1.14.
+        ("step-3.damaged.damaged", 3, "step-3.damaged.damaged. To try it"),
+        ("", 3, "the run saved step 3, but the latest checkpoint in"),
+        ("step-2.damaged", 2, ""),  # The run has saved that step again.
+    ],
+)
+def test_going_back_behind_the_latest_save_is_reported(tmp_path, by_path, renamed, saved_step, warning):
+    outputs = Outputs(tmp_path)
+    run = outputs.run_for_array(50)
+    run.create(MANIFEST)
+    for name in filter(None, ["step-2", renamed]):
+        write_checkpoint(run.checkpoints / name)
+    if saved_step:
+        run.mark_saved(saved_step)
+    name = str(run.path) if by_path else run.name
+    messages = []
+
+    assert locate_checkpoint(outputs, name, 2, messages.append).path.name == "step-2"
+    assert not messages, "the user chose that step"
+    assert locate_checkpoint(outputs, name, None, messages.append).path.name == "step-2"
+    assert [warning in message for message in messages] == ([True] if warning else [])
