@@ -17,6 +17,7 @@ def node_processes(sandbox: Sandbox, node: str) -> list[psutil.Process]:
     """Return the processes in the node's network namespace."""
     namespace = (sandbox.folder / "net" / node).stat()
     processes = []
+    psutil.process_iter.cache_clear()  # psutil refuses to signal a process that has the pid of a cached one.
     for process in psutil.process_iter():
         with contextlib.suppress(OSError):
             if os.path.samestat(os.stat(f"/proc/{process.pid}/ns/net"), namespace):

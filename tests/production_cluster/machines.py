@@ -124,6 +124,7 @@ class Machines:
         """Return the processes on a machine, with their host pids."""
         namespace = os.readlink(f"/proc/{self._pid(name)}/ns/pid")
         processes = []
+        psutil.process_iter.cache_clear()  # psutil refuses to signal a process that has the pid of a cached one.
         for process in psutil.process_iter():
             with contextlib.suppress(OSError):
                 if os.readlink(f"/proc/{process.pid}/ns/pid") == namespace:

@@ -49,6 +49,7 @@ def kill_uploaders(run: RunDir) -> int:
     """Kill the run's uploaders, which would retry for days without their bucket, and return how many there were."""
     commands = [[module, str(run.path)] for module in UPLOADER_MODULES]
     killed = 0
+    psutil.process_iter.cache_clear()  # psutil refuses to signal a process that has the pid of a cached one.
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
             if process.cmdline()[-2:] in commands:
