@@ -31,7 +31,11 @@ def fail(module, inputs):
 torch.nn.modules.module.register_module_forward_pre_hook(fail)
 if loggers := sys.modules.get("launcher.train.metrics.metric_loggers"):
     log, slope = loggers.MetricLoggers.log, os.path.exists("/home/alice/rise") * 0.25 / 160
-    loggers.MetricLoggers.log = lambda self, step, _, *rest: log(self, step, 2.5 + slope * max(0, step - 60), *rest)
+
+    def log_with_rise(self, step, values, *rest):
+        log(self, step, values._replace(loss=2.5 + slope * max(0, step - 60)), *rest)
+
+    loggers.MetricLoggers.log = log_with_rise
 """
 
 
