@@ -18,7 +18,8 @@ LONG_RUN = "export TFT_MIN_STEP_SECONDS=0.5 TFT_EXTRA_ARGS='--training.steps 500
 
 def documented_commands() -> dict[str, str]:
     """Return the command in the second column of the page's table for each step."""
-    return dict(re.findall(r"(?m)^\| ([^|]+) \| `([^`]+)` \|", PAGE.read_text()))
+    without_links = re.sub(r"\[([^\]]+)\]\([^)]+\)", r"\1", PAGE.read_text())
+    return dict(re.findall(r"(?m)^\| ([^|]+) \| `([^`]+)` \|", without_links))
 
 
 def submitted_job(sbatch_output: str) -> str:
