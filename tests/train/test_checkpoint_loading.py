@@ -331,6 +331,20 @@ def test_step_that_was_damaged_twice_is_saved_again_and_both_copies_are_kept(tra
     assert len(list(folder.glob("step-4*.damaged"))) == 2
 
 
+@pytest.mark.usefixtures("one_rank")
+def test_corrupt_initial_checkpoint_fails_with_advice_and_stays_unchanged(trainer, tmp_path):
+    trainer("--checkpoint.enable").run()
+    source = (tmp_path / "run").rename(tmp_path / "source")
+    shard = source / "checkpoint/step-4/__0_0.distcp"
+    shard.write_bytes(flip_bits(shard.read_bytes()))
+    before = hash_checkpoints(source)
+
+    with pytest.raises(RankExit, match=r"step-4 is corrupt: .* submit again from an intact copy") as raised:
+        trainer("--checkpoint.enable", f"--checkpoint.initial_load_path={shard.parent}").run()
+    assert raised.value.exit_info.cause is CRASH
+    assert hash_checkpoints(source) == before
+
+
 def test_flipped_bit_anywhere_in_a_stored_tensor_raises_no_other_error_than_corruption(tmp_path):
     import torch
     import torch.distributed.checkpoint as dcp
