@@ -65,6 +65,7 @@ class StatusPoller:
         interval: float = POLL_INTERVAL_SECONDS,
         *,
         may_act: bool = False,
+        list_checkpoint_steps: Callable[[], list[int] | None] = lambda: None,
     ) -> None:
         """Set up the poller without starting a query.
 
@@ -73,10 +74,12 @@ class StatusPoller:
                 If None, Slurm is not queried.
             interval: Seconds between status queries. They can be more frequent after a launch, failure or action.
             may_act: Bypass the cache after such an event, because the caller may have to act on the status.
+            list_checkpoint_steps: Replaces the query once the run has finished, when only its files can change.
         """
         self.status = ClusterStatus()
         self.is_lighthouse_down = False
         self._query_status = query_status
+        self._list_checkpoint_steps = list_checkpoint_steps
         self._interval = interval
         self._may_act = may_act
         self._executor = ThreadPoolExecutor(1)
@@ -110,7 +113,10 @@ class StatusPoller:
             silence_timeout: Returns how many seconds without events are normal.
             resumed_at: When this process last resumed from a suspension. An earlier query does not count as fresh.
         """
-        if self._query_status is None or state.finished:
+        if self._query_status is None:
+            return None
+        if state.finished:
+            self.status = self.status._replace(checkpoint_steps=self._list_checkpoint_steps())
             return None
         now = time.time()
         has_activity = now - self._activity_at < FAST_POLL_WINDOW_SECONDS

@@ -59,7 +59,7 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
     with ignore_errors(OSError):  # The monitor reports an unreadable run directory through its logs.
         # List the saves first, so that a save that completes in between appears in at least one list.
         status = status._replace(saving_steps=saves_in_progress(run.checkpoints))
-        status = status._replace(checkpoint_steps=[step for step, _ in list_checkpoints(run.checkpoints)])
+        status = status._replace(checkpoint_steps=list_checkpoint_steps(run))
     waits_for_maintenance = any(is_waiting_for_maintenance(job.reason) for job in status.jobs)
     ended_in_reservation = any(job.reservation and not job.is_active for job in status.jobs)
     if waits_for_maintenance or ended_in_reservation:
@@ -79,6 +79,13 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         run_path=str(run.path.absolute()),
         is_local=run.is_local,
     )
+
+
+def list_checkpoint_steps(run: RunDir) -> list[int] | None:
+    """Return the steps of the checkpoints on disk, or None if the directory is unreadable."""
+    with ignore_errors(OSError):
+        return [step for step, _ in list_checkpoints(run.checkpoints)]
+    return None
 
 
 def _with_lighthouse_status(status: ClusterStatus, run: RunDir) -> ClusterStatus:
