@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from launcher.run.directory import RunDir
+from launcher.train.export_folder import STAGING_DIR
 from tests.support.processes import kill_uploaders, processes_mentioning
 from tests.support.s3_server import BUCKET_NAME, Bucket
 from tests.support.waiting import eventually
@@ -117,7 +118,7 @@ def test_run_uploaded_after_storage_outage_resumes_from_bucket_with_same_weights
     assert steps == [list("123456"), list("456")]
     assert fingerprints[0] == fingerprints[1] != []
     eventually(lambda: not processes_mentioning(new.name), 20, "no process is left")
-    shell.launcher("export", address, f"--out={tmp_path}/model")
+    assert STAGING_DIR not in shell.launcher("export", address, f"--out={tmp_path}/model")
     assert (tmp_path / "model" / "config.json").is_file()
 
 

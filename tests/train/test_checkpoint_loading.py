@@ -339,7 +339,7 @@ def test_corrupt_initial_checkpoint_fails_with_advice_and_stays_unchanged(traine
     shard.write_bytes(flip_bits(shard.read_bytes()))
     before = hash_checkpoints(source)
 
-    with pytest.raises(RankExit, match=r"step-4 is corrupt: .* submit again from an intact copy") as raised:
+    with pytest.raises(RankExit, match=r"step-4 is corrupt: .* replace that checkpoint with an intact copy") as raised:
         trainer("--checkpoint.enable", f"--checkpoint.initial_load_path={shard.parent}").run()
     assert raised.value.exit_info.cause is CRASH
     assert hash_checkpoints(source) == before
