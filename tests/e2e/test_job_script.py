@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.files import exists_in_listing
+from launcher.common.network import free_port
 from launcher.tools.sandbox import Sandbox
 from tests.support.slurm_training import submit_run
 from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
@@ -24,7 +25,7 @@ set -eu
 resume=scratch
 [ "${{SLURM_RESTART_COUNT:-0}}" = 0 ] || resume=resume
 srun {torchrun} --nnodes "$SLURM_NTASKS" --nproc-per-node 1 \\
-    --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:29511 \\
+    --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} \\
     {script} --out_dir={folder} --eval_interval=20 --max_iters=60 --pause=0.03 --init_from=$resume
 """
 
@@ -33,7 +34,8 @@ srun {torchrun} --nnodes "$SLURM_NTASKS" --nproc-per-node 1 \\
 @pytest.mark.timeout(300)
 def test_two_node_job_script_resumes_after_rank_is_killed(cluster: Workspace, sandbox: Sandbox, tmp_path: Path) -> None:
     job = tmp_path / "job.sh"
-    job.write_text(JOB.format(torchrun=create_torch_env(tmp_path / "env"), script=NANOGPT_SCRIPT, folder=tmp_path))
+    torchrun = create_torch_env(tmp_path / "env")
+    job.write_text(JOB.format(torchrun=torchrun, port=free_port(), script=NANOGPT_SCRIPT, folder=tmp_path))
     schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     run = cluster.outputs.run_for_array(submit_run(cluster, "--device=cpu", "--", "bash", str(job)))
 
