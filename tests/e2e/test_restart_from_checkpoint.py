@@ -63,6 +63,7 @@ def start(workspace, tmp_path):
     yield start_run
     for terminal in terminals:
         terminal.process.kill()
+    (workspace.root / "mine.py").unlink(missing_ok=True)  # It would hide other tests' modules of that name.
 
 
 def events(run, kind):
