@@ -168,6 +168,7 @@ def test_failing_ended_and_moved_run(start_cluster):
     cluster.run(f"scancel {user.run.array_job_id}")
     user.follow("ended_early", healthy=[], then_training=[0])
 
+    eventually(lambda: list_checkpoints(user.run.checkpoints), 60, "the run's first checkpoint")
     original = user.run
     user.run = RunDir(original.path.rename(original.path.with_name("renamed")))
     message = user.wait_for("folder_moved")

@@ -84,6 +84,7 @@ def test_bad_weights_suspended_tasks_and_a_deleted_directory(start_cluster):
     user.wait_for_training(0, 1)
     assert not user.message("weights_differ")
 
+    eventually(lambda: list_checkpoints(user.run.checkpoints), 60, "the run's first checkpoint")
     cluster.root(f"scontrol suspend {user.run.array_job_id}")
     saved = list_checkpoints(user.run.checkpoints)
     user.paste(line_with("could not save", cluster.run("launcher cancel", code=1)))
@@ -101,6 +102,7 @@ def test_cancel_now_ends_the_wait_for_a_save(start_cluster):
     cluster = start_cluster(1, trainer=True)
     user = AdvisedUser(cluster, "0", "--checkpoint.interval=2", lighthouse="--no-act")
     user.wait_for_training(0)
+    eventually(lambda: list_checkpoints(user.run.checkpoints), 60, "the run's first checkpoint")
     user.signal_rank(0, "STOP")
     saved = list_checkpoints(user.run.checkpoints)
     cluster.run("launcher cancel >~/cancel.log 2>&1 </dev/null &")
