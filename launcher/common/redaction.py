@@ -7,7 +7,9 @@ import re
 from collections.abc import Mapping
 
 #: Matches the names of the environment variables whose values are redacted, but not TOKENIZER_PATH or MAX_TOKENS.
-SECRET_NAME_PATTERN = re.compile(r"(?i)(secret|token(?!iz|is|s)|passw(or)?d|credential|(_|api)key|webhook|jwt)")
+SECRET_NAME_PATTERN = re.compile(
+    r"(?i)(secret|token(?!iz|is|s)|(api|auth|access|hf)_?tokens|passw(or)?d|credential|(_|api)key|webhook|jwt)"
+)
 #: Shorter values are not redacted, because they would match ordinary text.
 MIN_SECRET_CHARS = 6
 #: Matches a value that its label marks as a secret, such as ``token=abc``.

@@ -45,6 +45,13 @@ class RunReference(NamedTuple):
         command = f"{LAUNCHER} submit --resume {checkpoint or self.argument}"
         if self.is_local:  # A resume inherits neither of these options.
             command += " --cluster local"
-        if self.outputs is not None and not self.is_found_by_name:
-            command += f" --outputs {shlex.quote(str(self.outputs))}"
-        return command
+        return self._with_outputs(command)
+
+    @property
+    def lighthouse_status_command(self) -> str:
+        return self._with_outputs(f"{LAUNCHER} lighthouse status")
+
+    def _with_outputs(self, command: str) -> str:
+        if self.outputs is None or self.is_found_by_name:
+            return command
+        return f"{command} --outputs {shlex.quote(str(self.outputs))}"

@@ -10,13 +10,17 @@ def lighthouse_line(t: float, message: str) -> str:
     return f"{datetime.fromtimestamp(t).isoformat(timespec='milliseconds')} [INFO] [torchft::lighthouse] - {message}\n"
 
 
-def quorum_line(t: float, quorum_id: int, steps: dict[str, int]) -> str:
-    """Return the line of a quorum whose members' replica IDs are the keys of ``steps``."""
+def quorum_message(quorum_id: int, steps: dict[str, int]) -> str:
+    """Describe a quorum whose members' replica IDs are the keys of ``steps``."""
     members = ", ".join(
         f'QuorumMember {{ replica_id: "{name}", address: "a", store_address: "b", step: {step}, world_size: 8 }}'
         for name, step in steps.items()
     )
-    return lighthouse_line(t, f"Quorum! Quorum {{ quorum_id: {quorum_id}, participants: [{members}] }}")
+    return f"Quorum! Quorum {{ quorum_id: {quorum_id}, participants: [{members}] }}"
+
+
+def quorum_line(t: float, quorum_id: int, steps: dict[str, int]) -> str:
+    return lighthouse_line(t, quorum_message(quorum_id, steps))
 
 
 def trainer_line(t: float, message: str) -> str:

@@ -69,7 +69,7 @@ class Advice:
 
     def for_unexplained_stall(self) -> str:
         if self.snapshot.slurm.lighthouse_error:
-            return f"check `{LAUNCHER} lighthouse status`"
+            return f"check `{self.snapshot.reference.lighthouse_status_command}`"
         return f"run `{LAUNCHER} stacks {self.snapshot.run}` to see what each rank is doing"
 
     def for_bad_weights(self) -> str:

@@ -33,6 +33,9 @@ def test_argument_and_resume_command_select_the_run_and_its_disk(tmp_path, monke
     settings = resolve_run_settings({"outputs": options.get("--outputs")}, {}, "", options["--resume"])
     assert settings.outputs.absolute() == tmp_path / outputs
 
+    status_flags = shlex.split(run.reference.lighthouse_status_command.partition("lighthouse status")[2])
+    assert status_flags == ([] if argument == "tft-1" else ["--outputs", str(tmp_path / outputs)])
+
 
 def test_command_that_is_wider_than_the_screen_can_be_pasted():
     command = RunReference("tft-1", "/scratch/team/my runs/torchft/tft-1", is_local=True).resume_command()

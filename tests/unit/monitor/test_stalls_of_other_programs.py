@@ -12,6 +12,7 @@ from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.incident_list import render_incidents
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
+from tests.support.stock_logs import quorum_message
 
 
 def log_line(seconds: float, message: str, logger: str = "torchft::lighthouse") -> str:
@@ -20,11 +21,7 @@ def log_line(seconds: float, message: str, logger: str = "torchft::lighthouse") 
 
 
 def quorum_line(seconds: float, quorum_id: int, steps: dict[str, int]) -> str:
-    members = ", ".join(
-        f'QuorumMember {{ replica_id: "{name}", address: "a", store_address: "b", step: {step}, world_size: 8 }}'
-        for name, step in steps.items()
-    )
-    return log_line(seconds, f"Quorum! Quorum {{ quorum_id: {quorum_id}, participants: [{members}] }}")
+    return log_line(seconds, quorum_message(quorum_id, steps))
 
 
 def below_min_replicas_line(seconds: float, waiting: int, alive: int) -> str:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.cli.core_commands import report
 from launcher.common.errors import UsageError
 from launcher.common.events import append_events
 from launcher.common.events.event_types import MetricsEvent
@@ -43,6 +44,20 @@ def test_name_selects_the_latest_run_and_names_the_other_branch(main):
     assert "using tft-2 (step 30)" in warning
     assert "specify tft-1 (step 40)" in warning
     assert select("tft-2") == ("tft-2", [])
+
+
+def test_report_names_the_other_branch(main, monkeypatch, capsys):
+    submit(resume=main.run.checkpoints / "step-20").save(30)
+    monkeypatch.setattr("launcher.extras.report.run_history.Slurm", lambda: None)
+    report("main", Path("outputs"))
+    printed = capsys.readouterr()
+    assert printed.out.endswith("tft-2/report.html\n")
+    assert "specify tft-1 (step 40)" in printed.err
+
+
+def test_resume_does_not_call_an_earlier_branch_its_continuation(main):
+    submit(resume=main.run.checkpoints / "step-20").save(50)
+    assert "tft-2 branched from tft-1 after step 20, and has a checkpoint at step 50" in submit(resume="tft-1").text
 
 
 def test_chain_of_resumes_gets_no_warning(main):
