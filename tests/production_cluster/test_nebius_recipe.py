@@ -29,6 +29,8 @@ def submitted_job(sbatch_output: str) -> str:
 def test_documented_nebius_recipe_commands_train_and_recover_from_node_loss(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=2, trainer=True, accounting=False)
     commands = documented_commands()
+    for step in ("Install", "Get the tokenizer", "Get the data (required)"):
+        assert commands.pop(step) in (REPOSITORY / "README.md").read_text(), "the README's test runs the setup"
 
     job = submitted_job(
         cluster.run("export TFT_EXTRA_ARGS='--training.steps 3'\n" + commands.pop("Train without torchft"))
