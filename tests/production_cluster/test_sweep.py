@@ -83,8 +83,8 @@ def test_sweep_with_a_typo_is_watched_by_a_teammate(start_cluster: StartCluster)
 def test_advice_on_outputs_and_on_resuming_an_edited_script_works(start_cluster: StartCluster) -> None:
     cluster = start_cluster(2, trainer=True, accounting=False)
     cluster.run(LIGHTHOUSE_UP)
-    edits = "#SBATCH --exclude=worker-0\necho $SLURMD_NODENAME >>~/nodes\nsource "
-    cluster.put("mine.sh", (REPOSITORY / JOB_SCRIPT).read_text().replace("\nsource ", f"\n{edits}"))
+    script = (REPOSITORY / JOB_SCRIPT).read_text().replace("\n#SBATCH ", "\n#SBATCH --exclude=worker-0\n#SBATCH ", 1)
+    cluster.put("mine.sh", script.replace("\nsource ", "\necho $SLURMD_NODENAME >>~/nodes\nsource "))
     sbatch(cluster, "--array=0 ~/mine.sh --job.dump_folder ~/scratch")
     wait_for_alert(cluster, "failed at its start: .*pass --outputs")
 
