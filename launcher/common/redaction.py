@@ -6,10 +6,10 @@ import os
 import re
 from collections.abc import Mapping
 
-#: Matches the names of the environment variables whose values are redacted, but not TOKENIZER_PATH or MAX_TOKENS.
-SECRET_NAME_PATTERN = re.compile(
-    r"(?i)(secret|token(?!iz|is|s)|(api|auth|access|hf)_?tokens|passw(or)?d|credential|(_|api)key|webhook|jwt)"
-)
+#: Matches the names of the environment variables whose values are redacted, but not TOKENIZER_PATH or TOKENS_DIR.
+SECRET_NAME_PATTERN = re.compile(r"(?i)(secret|token(?!iz|is|s.)|passw(or)?d|credential|(_|api)key|webhook|jwt)")
+#: Matches a variable that counts training tokens or names their files, such as ``MAX_TOKENS=1000000``.
+TRAINING_TOKENS_PATTERN = re.compile(r"(?i)\w*tokens=([\d_.e]+[kmbt]?|\.*/.*)")
 #: Shorter values are not redacted, because they would match ordinary text.
 MIN_SECRET_CHARS = 6
 #: Matches a value that its label marks as a secret, such as ``token=abc``.
@@ -50,6 +50,7 @@ def _redact_field(name: str, value: object) -> object:
 
 def _redact_variables(text: str) -> str:
     for name, value in os.environ.items():
-        if SECRET_NAME_PATTERN.search(name) and len(value) >= MIN_SECRET_CHARS:
+        is_secret = SECRET_NAME_PATTERN.search(name) and not TRAINING_TOKENS_PATTERN.fullmatch(f"{name}={value}")
+        if is_secret and len(value) >= MIN_SECRET_CHARS:
             text = text.replace(value, "…")
     return text

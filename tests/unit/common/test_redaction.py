@@ -27,9 +27,10 @@ def test_secret_fields_need_no_underscore() -> None:
 
 
 def test_only_values_of_secret_variables_are_hidden(monkeypatch) -> None:
-    kept = {"TOKENIZER_PATH": "/assets/llama", "TOKENS_DIR": "/data/c4"}
+    kept = {"TOKENIZER_PATH": "/assets/llama", "TOKENS_DIR": "/data/c4", "MAX_TOKENS": "15000000"}
+    kept["TRAIN_TOKENS"] = "/data/train"
     secrets = {"HF_TOKEN": "first-value", "PGPASSWORD": "second-value", "MY_APIKEY": "third-value"}
-    secrets["API_TOKENS"] = "fourth-value"
+    secrets |= {"API_TOKENS": "fourth-value", "GITHUB_TOKENS": "fifth-value"}
     for name, value in (kept | secrets).items():
         monkeypatch.setenv(name, value)
-    assert redact_config({"values": [*kept.values(), *secrets.values()]}) == {"values": [*kept.values(), *"…………"]}
+    assert redact_config({"values": [*kept.values(), *secrets.values()]}) == {"values": [*kept.values(), *"……………"]}
