@@ -14,6 +14,22 @@ from launcher.common.project_paths import default_outputs
 RUN_PARENTS = ("torchft", "classic")
 
 
+def _is_searched(outputs: Path) -> bool:
+    """Return True if both this shell and a new one search this outputs directory."""
+    searched = (default_outputs(), os.environ.get("TFT_OUTPUTS") or default_outputs())
+    return {*map(os.path.realpath, searched)} == {os.path.realpath(outputs)}
+
+
+def _with_outputs(command: str, outputs: Path | None) -> str:
+    if outputs is None or _is_searched(outputs):
+        return command
+    return f"{command} --outputs {shlex.quote(str(outputs))}"
+
+
+def lighthouse_status_command(outputs: Path | None) -> str:
+    return _with_outputs(f"{LAUNCHER} lighthouse status", outputs)
+
+
 class RunReference(NamedTuple):
     """What a printed command needs to know about a run."""
 
@@ -30,11 +46,7 @@ class RunReference(NamedTuple):
 
     @property
     def is_found_by_name(self) -> bool:
-        """Whether both this shell and a new one search the run's outputs directory."""
-        if not self.folder:
-            return True
-        searched = (default_outputs(), os.environ.get("TFT_OUTPUTS") or default_outputs())
-        return self.outputs is not None and {*map(os.path.realpath, searched)} == {os.path.realpath(self.outputs)}
+        return not self.folder or (self.outputs is not None and _is_searched(self.outputs))
 
     @property
     def argument(self) -> str:
@@ -45,13 +57,8 @@ class RunReference(NamedTuple):
         command = f"{LAUNCHER} submit --resume {checkpoint or self.argument}"
         if self.is_local:  # A resume inherits neither of these options.
             command += " --cluster local"
-        return self._with_outputs(command)
+        return _with_outputs(command, self.outputs)
 
     @property
     def lighthouse_status_command(self) -> str:
-        return self._with_outputs(f"{LAUNCHER} lighthouse status")
-
-    def _with_outputs(self, command: str) -> str:
-        if self.outputs is None or self.is_found_by_name:
-            return command
-        return f"{command} --outputs {shlex.quote(str(self.outputs))}"
+        return lighthouse_status_command(self.outputs)

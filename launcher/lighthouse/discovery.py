@@ -86,7 +86,7 @@ def discover_lighthouse(
         if address is None:
             continue
         if candidate.problem:
-            raise NoLighthouseError(unreachable_message(address.url, candidate.problem))
+            raise NoLighthouseError(unreachable_message(address.url, candidate.problem, outputs.root))
         if not candidate.is_own:
             echo(f"the lighthouse belongs to {address.user}; its guardian cannot restart other users' replica groups")
         return address.url, candidate.folder
@@ -104,7 +104,7 @@ def discover_lighthouse(
     )
     folder = LighthouseDir.for_url(outputs, url)
     if problem := folder.reachability_problem(url):
-        raise NoLighthouseError(unreachable_message(url, problem))
+        raise NoLighthouseError(unreachable_message(url, problem, outputs.root))
     return url, folder
 
 

@@ -82,7 +82,7 @@ def _claim_or_request(
         url, folder = candidate.address.url, candidate.folder
         # A firewall or a wrong address hides this lighthouse. No group would take over while its guardian is alive.
         if candidate.problem and _wait_for_heartbeat(folder):
-            errors.append(NoLighthouseError(unreachable_message(url, candidate.problem)))
+            errors.append(NoLighthouseError(unreachable_message(url, candidate.problem, outputs.root)))
             continue
         if not candidate.problem and folder.takeover_terms() and folder.is_guarding_other_run(array):
             errors.append(NoLighthouseError(f"the lighthouse {url} serves another run"))

@@ -113,7 +113,7 @@ def test_live_lighthouse_behind_a_firewall_is_an_error(publish, claim, monkeypat
     folder = publish("login", is_up=False)
     os.utime(folder.path / "address.1.json", (0, 0))
     replace_sleep(monkeypatch, lambda seconds: folder.write_heartbeat(1))
-    with pytest.raises(NoLighthouseError, match="cannot be reached"):
+    with pytest.raises(NoLighthouseError, match=r"cannot be reached.*lighthouse status --outputs "):
         claim()
 
 
