@@ -15,6 +15,8 @@ packages=slurmctld,slurmd,slurmdbd,slurm-client,munge,mariadb-server-core,mariad
 packages+=,python3,iproute2,hostname,procps
 # tests/support/container_image.py copies make into its image, and the wheel is built from the files that git tracks.
 packages+=,make,git
+# A test of late files mounts the outputs directory with bindfs.
+packages+=,bindfs
 # pytest's exit code if the arguments select no test.
 no_tests=5
 
