@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import shutil
@@ -179,7 +180,8 @@ def test_one_launcher_takes_over_and_sends_the_alert_when_the_login_node_dies(
         assert address is not None
         supervisor = psutil.Process(address.pid)
         for process in (supervisor, *supervisor.children()):
-            process.kill()
+            with contextlib.suppress(psutil.NoSuchProcess):  # A child can exit with its parent.
+                process.kill()
 
         eventually(lambda: alerts(clone, "lighthouse_lost"), 90, "the alert")
         eventually(lambda: wandb_server.alerts, 60, "the alert in W&B")
