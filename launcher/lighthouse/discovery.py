@@ -19,6 +19,8 @@ from launcher.lighthouse.registry import Address, LighthouseDir
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 
+REQUESTED_URL_ADVICE = ". To use another lighthouse, unset TORCHFT_LIGHTHOUSE, and omit the `lighthouse` setting"
+
 
 class NoLighthouseError(UsageError):
     """No usable lighthouse exists or is reachable yet, so a later retry may succeed."""
@@ -81,12 +83,13 @@ def discover_lighthouse(
     Raises:
         NoLighthouseError: No lighthouse was found, or the selected one is unreachable.
     """
+    advice = REQUESTED_URL_ADVICE if requested_url else ""
     for candidate in rank_lighthouses(outputs, requested_url):
         address = candidate.folder.address()
         if address is None:
             continue
         if candidate.problem:
-            raise NoLighthouseError(unreachable_message(address.url, candidate.problem, outputs.root))
+            raise NoLighthouseError(unreachable_message(address.url, candidate.problem, outputs.root) + advice)
         if not candidate.is_own:
             echo(f"the lighthouse belongs to {address.user}; its guardian cannot restart other users' replica groups")
         return address.url, candidate.folder
@@ -104,7 +107,7 @@ def discover_lighthouse(
     )
     folder = LighthouseDir.for_url(outputs, url)
     if problem := folder.reachability_problem(url):
-        raise NoLighthouseError(unreachable_message(url, problem, outputs.root))
+        raise NoLighthouseError(unreachable_message(url, problem, outputs.root) + advice)
     return url, folder
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.common.network import free_port
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import Address, LighthouseDir, discovery
 from launcher.lighthouse.client import parse_url, status_problem
@@ -34,6 +35,11 @@ def urls(tmp_path: Path) -> list[str]:
 def test_missing_lighthouse_error_explains_how_to_start_one(tmp_path: Path) -> None:
     with pytest.raises(NoLighthouseError, match="lighthouse up --detach"):
         discover_lighthouse(Outputs(tmp_path), "")
+
+
+def test_error_about_an_unreachable_requested_lighthouse_names_the_variable(tmp_path: Path) -> None:
+    with pytest.raises(NoLighthouseError, match=r"cannot be reached.*unset TORCHFT_LIGHTHOUSE"):
+        discover_lighthouse(Outputs(tmp_path), f"http://127.0.0.1:{free_port()}")
 
 
 def test_plain_torchft_lighthouse_at_default_url_is_used_only_if_it_responds_and_is_idle(tmp_path: Path) -> None:
