@@ -67,7 +67,7 @@ def test_tasks_tokenize_downloads_without_internet_accounting_or_gpus(start_clus
 @pytest.mark.release
 def test_import_survives_ctrl_c_killed_command_preemption_and_killed_task(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1)
-    write_inputs(cluster, 7, 3000)
+    write_inputs(cluster, 7, 20_000)  # A file must take about as long as the command waits between two polls.
     cluster.run(f"{IMPORT} --name local")
 
     waiting = BackgroundImport(cluster, "--tasks 3 --sbatch-flags=--hold")
