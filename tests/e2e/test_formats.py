@@ -7,6 +7,9 @@ datasets. ``2-command.tar.xz`` is from version 1.3, and contains a torchrun comm
 
 Format 3 (commit ae36a844) is that of a run whose batch is not fixed. Its sample has a mix of two datasets and steps of
 three sizes.
+
+``1.15.0.tar.xz`` contains three runs that version 1.15.0 stored on Slurm, without their copies of the kit: a plain
+sbatch with arguments, a conventional job on two nodes, and a submitted run with ``--trainer torchtitan``.
 """
 
 from __future__ import annotations
@@ -24,6 +27,11 @@ from tests.support.workspace import Terminal, Workspace
 #: The losses of the next two steps when the version that stored the run resumes it. They depend on all stored state:
 #: weights, optimizer, learning rate and data position.
 NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724], "3": [3.69700, 3.72449]}
+NEXT_LOSSES_BY_RUN = {
+    "tft-51551214": [3.63710, 3.56780],
+    "tft-51551215": [3.73077, 3.62756],
+    "tft-51551217": [3.89803, 3.59577],
+}
 
 
 @pytest.fixture
@@ -37,23 +45,31 @@ def old_workspace(format_name: str, workspace: Workspace, tmp_path: Path) -> Wor
     return Workspace(root, {**workspace.env, "TFT_DEVICE": "cpu"})
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("format_name", NEXT_LOSSES)
-def test_run_of_released_version_resumes_with_expected_losses(
-    format_name: str, old_workspace: Workspace, tmp_path: Path
-) -> None:
-    (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
-    assert json.loads(old_workspace.launcher("monitor", run, "--once", "--json"))["step"] == 20
-    assert old_workspace.launcher("report", run).strip().endswith("report.html")
+def open_and_resume(workspace, run, tmp_path):
+    """Open a stored run of 20 steps, and return the losses of two more steps."""
+    assert json.loads(workspace.launcher("monitor", run, "--once", "--json"))["step"] == 20
+    assert workspace.launcher("report", run).strip().endswith("report.html")
 
-    terminal = Terminal(
-        old_workspace, tmp_path / "terminal", "--resume", run, "--replicas=1", "--", "--training.steps=22"
-    )
+    terminal = Terminal(workspace, tmp_path / "terminal", "--resume", run, "--replicas=1", "--", "--training.steps=22")
     assert terminal.wait_for_exit(200) == 0, terminal.text
     events = map(json.loads, terminal.run().events(0).read_text().splitlines())
     losses = {event["step"]: event["loss"] for event in events if event["kind"] == "metrics"}
     assert list(losses) == [21, 22], "the run must resume after the stored step"
-    assert list(losses.values()) == pytest.approx(NEXT_LOSSES[format_name], rel=1e-4)
+    return list(losses.values())
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("format_name", NEXT_LOSSES)
+def test_run_of_released_version_resumes_with_expected_losses(format_name, old_workspace, tmp_path):
+    (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
+    assert open_and_resume(old_workspace, run, tmp_path) == pytest.approx(NEXT_LOSSES[format_name], rel=1e-4)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("format_name", ["1.15.0"])
+@pytest.mark.parametrize("run", NEXT_LOSSES_BY_RUN)
+def test_slurm_run_of_released_version_resumes_with_expected_losses(run, old_workspace, tmp_path):
+    assert open_and_resume(old_workspace, run, tmp_path) == pytest.approx(NEXT_LOSSES_BY_RUN[run], rel=1e-4)
 
 
 @pytest.mark.parametrize("format_name", ["2-command"])
