@@ -19,11 +19,11 @@ from collections.abc import Iterator, Sequence
 
 from launcher.common.protocol.exit_causes import Cause
 from launcher.guardian.group_tasks import GroupTasks
-from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
-from launcher.monitor.state.guardian_actions import GuardianAction
-from launcher.monitor.state.requeues import can_requeue_group, is_obsolete
-from launcher.monitor.state.run_state import RunState
 from launcher.slurm.slurm_records import Job
+from launcher.tracking.state.group_state import IN_QUORUM, GroupState, GroupStatus
+from launcher.tracking.state.guardian_actions import GuardianAction
+from launcher.tracking.state.requeues import can_requeue_group, is_obsolete
+from launcher.tracking.state.run_state import RunState
 
 #: Causes for which Slurm stops a task by itself.
 SLURM_CAUSES = (Cause.NODE_DOWN, Cause.PREEMPTED, Cause.TIME_LIMIT)

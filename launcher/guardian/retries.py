@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.monitor.state.group_state import AttemptState, GroupStatus
+from launcher.tracking.state.group_state import AttemptState, GroupStatus
 
 
 class RetryTable:

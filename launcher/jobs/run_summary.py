@@ -6,9 +6,9 @@ import os
 import sys
 from collections.abc import Iterator
 
+from launcher.common.formatting import wrap_text
 from launcher.config.settings import Settings
 from launcher.extras.estimates.duration import describe_duration, describe_transport
-from launcher.monitor.formatting import wrap_text
 from launcher.preflight.checks import PreflightResult
 from launcher.preflight.summary import SummaryLine, Topic
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.monitor.watcher import Watcher
 from launcher.tools.sandbox import Sandbox
+from launcher.tracking.watcher import Watcher
 from tests.support.privileges import (
     NAMESPACES,
 )

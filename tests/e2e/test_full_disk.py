@@ -10,7 +10,7 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.extras.object_storage.transfer import checkpoint_bytes
-from launcher.monitor.watcher import load_run_state
+from launcher.tracking.watcher import load_run_state
 from tests.support.privileges import NAMESPACES
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal

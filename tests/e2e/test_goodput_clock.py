@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
+from launcher.tracking.watcher import Watcher
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace

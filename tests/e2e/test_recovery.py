@@ -22,9 +22,9 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.events import read_events
 from launcher.common.protocol.exit_causes import Cause
-from launcher.monitor.state.group_state import GroupState
 from launcher.run.directory import Outputs
 from launcher.tools.sandbox import Sandbox
+from launcher.tracking.state.group_state import GroupState
 from launcher.train.runtime.injected_faults import HANG, WRONG_GRADIENTS
 from tests.support.paths import HOSTILE_NAME
 from tests.support.processes import processes_mentioning, task_processes

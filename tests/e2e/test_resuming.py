@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
-from launcher.monitor.watcher import load_run_state
 from launcher.tools.sandbox import Sandbox
+from launcher.tracking.watcher import load_run_state
 from tests.support.advice import commands_in, wait_for_line
 from tests.support.slurm_training import JOB_SCRIPT, start_run
 from tests.support.waiting import eventually

@@ -14,8 +14,8 @@ import pytest
 from launcher.common.events import read_events
 from launcher.common.events.event_types import MetricsEvent, StartEvent
 from launcher.extras.report import page, read_history
-from launcher.monitor.watcher import load_run_state
 from launcher.run.directory import RunDir
+from launcher.tracking.watcher import load_run_state
 from tests.support.waiting import eventually
 from tests.support.wandb_server import WandbServer
 from tests.support.workspace import Terminal, Workspace

@@ -18,12 +18,12 @@ import wandb
 
 from launcher.config.setting_layers import read_task_settings
 from launcher.monitor.exporters.alerts import open_exporters
-from launcher.monitor.watcher import Watcher
 from launcher.node.launch_spec import build_launch_spec
 from launcher.node.task_context import TaskContext
 from launcher.run.directory import Outputs, RunDir
 from launcher.run.wandb_run import WandbRun
 from launcher.slurm.commands import Slurm
+from launcher.tracking.watcher import Watcher
 from tests.support.recorded_logs import unpack_recording
 from tests.support.waiting import eventually
 from tests.support.wandb_file import records

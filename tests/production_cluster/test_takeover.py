@@ -8,10 +8,10 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.lighthouse import LighthouseDir
-from launcher.monitor.state.group_state import GroupState
-from launcher.monitor.watcher import Watcher
 from launcher.replica_group.lighthouse_link import POLL_INTERVAL_SECONDS
 from launcher.replica_group.lighthouse_outage import TAKEOVER_SECONDS
+from launcher.tracking.state.group_state import GroupState
+from launcher.tracking.watcher import Watcher
 from tests.production_cluster.cluster import Cluster, StartCluster, count_lines
 from tests.support.invariants import run_violations
 from tests.support.slurm_training import JOB_SCRIPT

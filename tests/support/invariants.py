@@ -8,9 +8,9 @@ from itertools import pairwise
 
 from launcher.common.events import Event, read_events
 from launcher.common.protocol.hang_timeouts import HANG_TIMEOUT_SECONDS
-from launcher.monitor.state.run_state import RunState
-from launcher.monitor.watcher import load_run_state
 from launcher.run.directory import RunDir
+from launcher.tracking.state.run_state import RunState
+from launcher.tracking.watcher import load_run_state
 
 #: Events do not show when a group can reach the lighthouse or is healthy, so the checks of a superseded quorum and of
 #: progress allow this many seconds, which must exceed the longest injected fault.

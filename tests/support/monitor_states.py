@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.monitor.state.run_state import RunState
+from launcher.tracking.state.run_state import RunState
 from tests.support.events import training_state, with_manifest
 
 DATASETS = ({"name": "c4", "share": 0.7, "tokens": 10**9}, {"name": "mine", "share": 0.3, "tokens": 6000})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.monitor.state.requeues import FAILED_STATES
+from launcher.tracking.state.requeues import FAILED_STATES
 from tests.support.fake_commands import FakeRun
 
 QUEUED_ARRAYS_QUERY = ("squeue", "--all", "--noheader", "--format=%F|%o")

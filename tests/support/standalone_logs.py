@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.timestamps import time_in
+from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.run_metrics import run_to_json
-from launcher.monitor.watcher import Watcher
+from launcher.tracking.watcher import Watcher
 from tests.support.recorded_logs import unpack_recording
 
 LOG_DIR = unpack_recording("kill-replica")
@@ -19,7 +20,7 @@ NOW = 1795185106.0  # 2026-11-20 14:31:46
 def status_from_logs(lighthouse: Path | None, *others: Path) -> dict[str, Any]:
     with Watcher.for_log_files(lighthouse, others) as watcher:
         watcher.poll(final=True)
-        return run_to_json(watcher.snapshot(), watcher.update_findings())
+        return run_to_json(watcher.snapshot(), diagnose(watcher.snapshot()))
 
 
 def iso_timestamp(line: str, zone: str = "") -> str:

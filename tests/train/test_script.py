@@ -20,8 +20,8 @@ import pytest
 
 from launcher.common.events import parse_event
 from launcher.common.system import process_identity, wait_until
-from launcher.monitor.state.event_handlers import apply_event
-from launcher.monitor.state.run_state import RunState
+from launcher.tracking.state.event_handlers import apply_event
+from launcher.tracking.state.run_state import RunState
 from launcher.train.runtime import injected_faults
 from tests.support.numa import assert_rank_binds_to_numa_node_of_its_gpu
 from tests.support.paths import REPOSITORY

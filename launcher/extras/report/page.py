@@ -15,14 +15,7 @@ from typing import Any
 import jinja2
 from markupsafe import Markup, escape
 
-from launcher.config.extra_fields import RESUME_FIELDS
-from launcher.config.flag_lists import effective_flags
-from launcher.extras.report import plots
-from launcher.extras.report.run_history import RunHistory
-from launcher.monitor.diagnosis.verdict import Health, judge
-from launcher.monitor.display import run_metrics
-from launcher.monitor.display.screen import describe_speed, service_phrases
-from launcher.monitor.formatting import (
+from launcher.common.formatting import (
     format_count,
     format_duration,
     format_step_breakdown,
@@ -31,10 +24,17 @@ from launcher.monitor.formatting import (
     pluralize,
     sanitize_text,
 )
-from launcher.monitor.state.incidents import Incident
-from launcher.monitor.state.run_state import RunState
+from launcher.config.extra_fields import RESUME_FIELDS
+from launcher.config.flag_lists import effective_flags
+from launcher.extras.report import plots
+from launcher.extras.report.run_history import RunHistory
+from launcher.monitor.diagnosis.verdict import Health, judge
+from launcher.monitor.display import run_metrics
+from launcher.monitor.display.screen import describe_speed, service_phrases
 from launcher.preflight.summary import Topic
 from launcher.run.manifest import Manifest
+from launcher.tracking.state.incidents import Incident
+from launcher.tracking.state.run_state import RunState
 
 #: Maximum number of incidents on the page. `monitor --once --json` lists all of them.
 MAX_INCIDENTS_SHOWN = 50

@@ -11,18 +11,18 @@ from typing import NamedTuple
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
+from launcher.common.formatting import printable
 from launcher.extras.object_storage import uploader
-from launcher.monitor.diagnosis.findings import Finding
-from launcher.monitor.formatting import printable
-from launcher.monitor.logs.rank_logs import locate_rank_log, read_tail
-from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Snapshot
-from launcher.monitor.state.stalls import last_commit_time
-from launcher.monitor.watcher import Watcher, load_run_state
+from launcher.monitor.diagnosis.findings import Finding, diagnose
 from launcher.preflight.branches import find_ancestors
 from launcher.preflight.saved_run import SavedRun
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
+from launcher.tracking.logs.rank_logs import locate_rank_log, read_tail
+from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.snapshot import Snapshot
+from launcher.tracking.state.stalls import last_commit_time
+from launcher.tracking.watcher import Watcher, load_run_state
 
 #: Number of lines from the end of a failed rank's log that the report shows.
 EXCERPT_LINES = 15
@@ -94,7 +94,7 @@ def read_history(run: RunDir) -> RunHistory:
         }
         return RunHistory(
             snapshot=snapshot,
-            findings=watcher.update_findings(),
+            findings=diagnose(watcher.snapshot()),
             start=start,
             end=end,
             losses=timeline.losses.points,

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from launcher.common.errors import LAUNCHER
 from launcher.monitor.diagnosis import rollback
-from launcher.monitor.state.group_state import GroupStatus
-from launcher.monitor.state.requeues import should_requeue_task
-from launcher.monitor.state.snapshot import Snapshot
 from launcher.run.loss_trend import LossSpike
 from launcher.run.run_kind import RunKind
+from launcher.tracking.state.group_state import GroupStatus
+from launcher.tracking.state.requeues import should_requeue_task
+from launcher.tracking.state.snapshot import Snapshot
 
 
 def select_advice(snapshot: Snapshot) -> Advice:

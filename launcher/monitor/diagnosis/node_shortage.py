@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from launcher.monitor.diagnosis.pending_tasks import is_awaiting_scheduler, is_waiting_for_nodes
-from launcher.monitor.state.group_state import GroupStatus
-from launcher.monitor.state.snapshot import Snapshot
 from launcher.slurm.slurm_records import Job, Node
+from launcher.tracking.pending_tasks import is_awaiting_scheduler, is_waiting_for_nodes
+from launcher.tracking.state.group_state import GroupStatus
+from launcher.tracking.state.snapshot import Snapshot
 
 
 class NodeShortage(NamedTuple):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from launcher.common.errors import LAUNCHER
-from launcher.monitor.formatting import format_time
-from launcher.monitor.state.slowdowns import Slowdown
+from launcher.common.formatting import format_time
+from launcher.tracking.state.slowdowns import Slowdown
 
 #: Symptom and advice for a slowdown caused by one group, keyed by `Slowdown.part`.
 SINGLE_GROUP_MESSAGES = {

@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from rich.text import Text
 
+from launcher.common.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
 from launcher.common.output import format_ranges
-from launcher.monitor.diagnosis.pending_tasks import expected_start, is_aggregate_limit, is_waiting_for_nodes
-from launcher.monitor.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
-from launcher.monitor.state.group_state import GroupState, GroupStatus
-from launcher.monitor.state.snapshot import Snapshot
 from launcher.slurm.slurm_records import BEGIN_TIME_REASON, UNEVALUATED_REASONS, Job
+from launcher.tracking.pending_tasks import expected_start, is_aggregate_limit, is_waiting_for_nodes
+from launcher.tracking.state.group_state import GroupState, GroupStatus
+from launcher.tracking.state.snapshot import Snapshot
 
 #: With more groups than this, those in the same situation share a row.
 MAX_SEPARATE_ROWS = 8

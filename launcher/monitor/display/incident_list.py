@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from launcher.monitor.display.paragraphs import render_paragraph
-from launcher.monitor.formatting import (
+from launcher.common.formatting import (
     SHOW_DATE_AFTER_SECONDS,
     extract_error,
     format_duration,
@@ -18,8 +17,9 @@ from launcher.monitor.formatting import (
     sanitize_text,
     wrap_text,
 )
-from launcher.monitor.state.incidents import Incident
-from launcher.monitor.state.snapshot import Snapshot
+from launcher.monitor.display.paragraphs import render_paragraph
+from launcher.tracking.state.incidents import Incident
+from launcher.tracking.state.snapshot import Snapshot
 
 #: A heal that blocks the other groups for this long is shown separately.
 SLOW_HEAL_SECONDS = 30.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rich.text import Text
 
-from launcher.monitor.formatting import sanitize_text, wrap_text
+from launcher.common.formatting import sanitize_text, wrap_text
 
 
 def render_paragraph(label: str, style: str, text: str, width: int, max_lines: int | None = None) -> list[Text]:

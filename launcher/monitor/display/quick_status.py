@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from launcher.common.errors import QueryError
 from launcher.common.files import exists_in_listing
+from launcher.common.formatting import format_duration, format_iso_time, printable
 from launcher.common.logs import ignore_errors
 from launcher.common.system import Echo
 from launcher.monitor.diagnosis.findings import Finding, diagnose
@@ -15,13 +16,12 @@ from launcher.monitor.diagnosis.verdict import judge
 from launcher.monitor.display.follow import output_width, status_exit_code
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.display.screen import PLAIN_TEXT_WIDTH, render_plain_text
-from launcher.monitor.formatting import format_duration, format_iso_time, printable
-from launcher.monitor.published_status import PublishedStatus, PublishedTask, count_log_bytes, read_current_status
-from launcher.monitor.replay_cache import load_replay
-from launcher.monitor.state.group_state import GroupState
-from launcher.monitor.state.snapshot import Snapshot
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
+from launcher.tracking.published_status import PublishedStatus, PublishedTask, count_log_bytes, read_current_status
+from launcher.tracking.replay_cache import load_replay
+from launcher.tracking.state.group_state import GroupState
+from launcher.tracking.state.snapshot import Snapshot
 
 SCREEN_WIDTHS = (80, 120, PLAIN_TEXT_WIDTH)
 #: Replaces the verdict in `list` if Slurm hides the run's jobs and no guardian reports them.

@@ -19,9 +19,9 @@ from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.finding import make_finding
 from launcher.monitor.exporters.alerts import send_alert
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
-from launcher.monitor.published_status import MAX_AGE_SECONDS, read_published_status
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import is_guardian_running
+from launcher.tracking.published_status import MAX_AGE_SECONDS, read_published_status
 
 
 def main(run: RunDir, mark: Path) -> None:

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 from launcher.common.errors import UsageError
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.display.run_metrics import exported_metrics
-from launcher.monitor.state.run_state import RunState
+from launcher.tracking.state.run_state import RunState
 
 
 class PrometheusExporter(Collector):

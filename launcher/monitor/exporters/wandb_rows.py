@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from launcher.common.events.event_types import MetricsEvent, ValidationEvent
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.display.run_metrics import dataset_metric_names, exported_metrics
-from launcher.monitor.state.run_state import RunState
 from launcher.run.wandb_run import LOGGED_AT
+from launcher.tracking.state.run_state import RunState
 
 STEP_AXIS = "tft/step"
 #: torchtitan's name, so that the monitor and the replica groups share this axis.

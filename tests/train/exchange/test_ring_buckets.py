@@ -8,9 +8,8 @@ from datetime import timedelta
 
 import pytest
 import torch
-from torch.distributed import HashStore, ProcessGroupGloo
-
 from launcher.train.exchange.ring_buckets import RingBucket, split_into_buckets
+from torch.distributed import HashStore, ProcessGroupGloo
 
 pytestmark = pytest.mark.torch
 

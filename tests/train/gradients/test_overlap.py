@@ -23,9 +23,10 @@ ON_CPU = "--experimental.custom_import=tests.train.on_cpu"
 
 
 def build_components(folder, flags, trainer, rank):
+    from launcher.train.extras.torchtitan_trainer import GradientAverager, UpstreamModel
+
     from launcher.train import titan
     from launcher.train.components import RankComponents
-    from launcher.train.extras.torchtitan_trainer import GradientAverager, UpstreamModel
     from launcher.train.gradients.gradient_sum import GradientSum
 
     os.environ.update(Settings(compare_every=0).rank_env(), LOCAL_RANK=str(rank), WORLD_SIZE="2", TFT_DEVICE="cpu")

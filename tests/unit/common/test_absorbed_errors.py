@@ -7,10 +7,10 @@ import pytest
 from launcher.common import absorbed_errors
 from launcher.common.absorbed_errors import LOG_INTERVAL_SECONDS, absorb
 from launcher.guardian.guardian import Guardian
-from launcher.monitor.diagnosis.bad_nodes import NodeFailureLog
-from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
+from launcher.tracking.bad_nodes import NodeFailureLog
+from launcher.tracking.watcher import Watcher
 from tests.support.fake_commands import FakeRun
 
 

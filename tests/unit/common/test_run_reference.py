@@ -5,9 +5,9 @@ import subprocess
 
 import pytest
 
+from launcher.common.formatting import wrap_text
 from launcher.common.run_reference import RunReference
 from launcher.jobs.resume import resolve_run_settings
-from launcher.monitor.formatting import wrap_text
 from launcher.run.directory import Outputs
 from tests.support import resumes
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from launcher.guardian.guardian_rules import required_actions
-from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.monitor.status_poller import StatusPoller
+from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.snapshot import ClusterStatus, Snapshot
+from launcher.tracking.status_poller import StatusPoller
 from tests.support.events import add_commits, add_event, add_quorum_wait, array_task, slurm_nodes, training_state
 from tests.support.guardian_decisions import slurm_time, state_with_silent_group
 

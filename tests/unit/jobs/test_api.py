@@ -14,9 +14,9 @@ from launcher.common.errors import QueryError
 from launcher.jobs import api
 from launcher.jobs.api import Run
 from launcher.monitor.display.follow import print_status
-from launcher.monitor.watcher import Watcher
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
+from launcher.tracking.watcher import Watcher
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 from tests.support.paths import REPOSITORY

@@ -17,11 +17,11 @@ from launcher.common.errors import UsageError
 from launcher.common.events.event_types import LaunchEvent, MoveEvent
 from launcher.common.events.launcher_log import record_event
 from launcher.jobs import runs, scale
-from launcher.monitor.watcher import load_run_state
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm import new_tasks
 from launcher.slurm.commands import Slurm
 from launcher.slurm.slurm_records import Node
+from launcher.tracking.watcher import load_run_state
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 from tests.support.runs import MANIFEST

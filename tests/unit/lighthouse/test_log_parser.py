@@ -13,8 +13,9 @@ from launcher.common.events import Event, append_events
 from launcher.common.timestamps import time_in
 from launcher.lighthouse.log_parser import LighthouseLogParser
 from launcher.lighthouse.registry import Quorum
+from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.run_metrics import run_to_json
-from launcher.monitor.watcher import Watcher
+from launcher.tracking.watcher import Watcher
 
 LINE_PREFIX = "2026-11-20T14:31:46.888 [INFO] [torchft::lighthouse] - "
 MEMBER = 'QuorumMember { replica_id: "torchtitan_ft_1:3f-a", address: "http://w-1:1", store_address: "w-1:2", step: 302'
@@ -92,7 +93,7 @@ def test_lighthouse_log_gives_same_result_when_read_in_chunks_or_converted_to_ev
     def monitor_json(lighthouse: Path) -> dict[str, Any]:
         with Watcher.for_log_files(lighthouse, sorted(recorded_logs.glob("tft-*"))) as watcher:
             watcher.poll(final=True)
-            return run_to_json(watcher.snapshot(), watcher.update_findings())
+            return run_to_json(watcher.snapshot(), diagnose(watcher.snapshot()))
 
     assert monitor_json(events) == monitor_json(log)
 

@@ -13,8 +13,8 @@ from launcher.monitor.diagnosis.batch_cost import (
 from launcher.monitor.diagnosis.rules.model_quality import check_token_shortfall
 from launcher.monitor.display.run_metrics import exported_metrics, failure_metrics, training_metrics
 from launcher.monitor.display.screen import describe_speed
-from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Snapshot
+from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.snapshot import Snapshot
 from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
 
 

@@ -13,8 +13,8 @@ from launcher.cli.main import main
 from launcher.jobs.submit import describe_run_size
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import screen
-from launcher.monitor.state.run_state import RunState
 from launcher.run.directory import Outputs, RunDir
+from launcher.tracking.state.run_state import RunState
 from tests.support import events as event_builders
 from tests.support import finding_scenes
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from launcher.common.timestamps import time_in
+from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.run_metrics import failure_metrics, run_to_json
 from launcher.monitor.display.screen import render_plain_text
-from launcher.monitor.watcher import Watcher
+from launcher.tracking.watcher import Watcher
 from tests.support.golden import assert_matches_golden
 from tests.support.paths import FIXTURES
 from tests.support.recorded_logs import timestamped_lines
@@ -31,7 +32,7 @@ def analyze_logs(files: Sequence[Path]) -> RunJson:
     lighthouse = next((path for path in files if path.name == "lighthouse.log"), None)
     with Watcher.for_log_files(lighthouse, [path for path in files if path != lighthouse]) as watcher:
         watcher.poll(final=True)
-        return run_to_json(watcher.snapshot(), watcher.update_findings())
+        return run_to_json(watcher.snapshot(), diagnose(watcher.snapshot()))
 
 
 def parse_time(stamp: str) -> float:
@@ -211,7 +212,7 @@ def test_status_from_lighthouse_log_alone_shows_node_names_and_omits_run_name_pl
     log.write_text(quorum_line(0, 1, 20, 0, 1) + quorum_line(1, 1, 21, 0, 1) + quorum_line(50, 2, 142, 0))
     with Watcher.for_log_files(log, []) as watcher:
         watcher.poll(final=True)
-        text = "\n".join(render_plain_text(watcher.snapshot(), watcher.update_findings()))
+        text = "\n".join(render_plain_text(watcher.snapshot(), diagnose(watcher.snapshot())))
     assert "replica 1 on worker-1 lost" in text
     assert re.search(r"^0 .* worker-0 .* 142$", text, re.MULTILINE)
     assert not re.search(r"<run>|\bRUN\b", text)

@@ -10,8 +10,8 @@ import pytest
 
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.incident_list import render_incidents
-from launcher.monitor.state.group_state import GroupState
-from launcher.monitor.watcher import Watcher
+from launcher.tracking.state.group_state import GroupState
+from launcher.tracking.watcher import Watcher
 from tests.support.stock_logs import quorum_message
 
 
@@ -53,7 +53,7 @@ def test_quorum_stalled_finding_explains_wait_for_min_replicas(
     watcher = watch_logs(
         tmp_path / "log", STARTUP_LOG + before + QUORUM_REQUEST_LOG + below_min_replicas_line(55, 1, 1), final=final
     )
-    (finding,) = watcher.update_findings()
+    (finding,) = diagnose(watcher.snapshot())
     assert finding.kind == "quorum_stalled"
     assert "requires 2 replica groups (--min_replicas) and receives heartbeats from only 1" in finding.message
     assert [group.state for group in watcher.state.groups.values()] == states
@@ -66,7 +66,7 @@ def test_min_replicas_log_line_produces_no_finding_during_normal_step_or_after_a
     watcher = watch_logs(
         tmp_path / "log", STARTUP_LOG + TRAINING_LOG + QUORUM_REQUEST_LOG + below_min_replicas_line(50, waiting, alive)
     )
-    assert watcher.update_findings() == []
+    assert diagnose(watcher.snapshot()) == []
 
 
 def test_quorum_stalled_finding_clears_when_missing_group_joins(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_quorum_stalled_finding_clears_when_missing_group_joins(tmp_path: Path) 
     with (tmp_path / "log").open("a") as log:
         log.write(quorum_line(90, 2, {"ft_0:a": 10, "ft_1:c": 0}) + quorum_line(95, 2, {"ft_0:a": 11, "ft_1:c": 11}))
     watcher.poll(final=True)
-    assert watcher.update_findings() == []
+    assert diagnose(watcher.snapshot()) == []
     assert {group.state for group in watcher.state.groups.values()} == {GroupState.TRAINING}
 
 
@@ -120,5 +120,5 @@ def test_summed_loss_of_stock_torchtitan_is_no_spike_when_a_group_rejoins(tmp_pa
         survivor += log_line(5 * step + 5, f"[ft_0:a/0 - step {step}] should_commit=True", "torchft.manager")
         survivor += log_line(5 * step + 5, f"step: {step + 1}  loss: {loss:.4f}  grad_norm: 1.0  tps: 100", "root")
     (tmp_path / "survivor.log").write_text(survivor)
-    findings = watch_logs(tmp_path / "log", lighthouse, tmp_path / "survivor.log").update_findings()
+    findings = diagnose(watch_logs(tmp_path / "log", lighthouse, tmp_path / "survivor.log").snapshot())
     assert [finding.kind for finding in findings] == ["loss_jump"] * bool(later_rise)

@@ -14,9 +14,9 @@ from launcher.common.events import Event, append_events
 from launcher.extras.report import read_history, render_html
 from launcher.monitor.display.follow import print_pending_status
 from launcher.monitor.display.log_viewer import print_logs
-from launcher.monitor.logs.rank_logs import read_tail
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
+from launcher.tracking.logs.rank_logs import read_tail
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 

@@ -8,7 +8,7 @@ from launcher.config.field_errors import unknown_field_message
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.verdict import judge
 from launcher.monitor.exporters.alerts import CAUSE_TIMEOUT_SECONDS, collect_alerts
-from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.tracking.state.snapshot import ClusterStatus, Snapshot
 from tests.support.events import add_event, add_quorum, array_task, training_state
 
 

@@ -10,10 +10,10 @@ import pytest
 from launcher.common.events import append_events
 from launcher.common.events.event_types import MetricsEvent
 from launcher.jobs.resume import resolve_run_settings
-from launcher.monitor.watcher import load_run_state
 from launcher.preflight.monitoring_records import find_predecessors
 from launcher.preflight.saved_run import read_saved_run
 from launcher.run import wandb_access
+from launcher.tracking.watcher import load_run_state
 from tests.support import resumes
 from tests.support.resumes import Submitted, submit
 from tests.support.wandb_server import API_KEY

@@ -40,7 +40,6 @@ from launcher.extras.own_command import attempt_results, watchers, workloads
 from launcher.extras.own_command.processes import stall_detector
 from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.registry import LighthouseDir
-from launcher.monitor.watcher import Watcher
 from launcher.node import health_check
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
@@ -60,6 +59,7 @@ from launcher.run.directory import RunDir
 from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from launcher.task import run_attempts
+from launcher.tracking.watcher import Watcher
 from tests.support.events import slurm_nodes
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST

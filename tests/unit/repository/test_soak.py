@@ -11,8 +11,8 @@ from benchmarks import soak
 from benchmarks.support import arena
 from benchmarks.support.disturbances import DISTURBANCES
 from launcher.common.protocol.exit_causes import Cause
-from launcher.monitor.state.incidents import Evidence, EvidenceWeight, Incident
 from launcher.run.directory import Outputs
+from launcher.tracking.state.incidents import Evidence, EvidenceWeight, Incident
 
 
 @pytest.mark.parametrize("seed", range(5))

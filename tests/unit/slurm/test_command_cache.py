@@ -12,13 +12,13 @@ import pytest
 from launcher.common.errors import QueryError
 from launcher.common.events import Event
 from launcher.guardian.guardian import Guardian
-from launcher.monitor.logs import slurm_polling
-from launcher.monitor.logs.event_stream import EventSource
-from launcher.monitor.status_poller import StatusPoller
-from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm import command_cache
 from launcher.slurm.commands import Slurm
+from launcher.tracking.logs import slurm_polling
+from launcher.tracking.logs.event_stream import EventSource
+from launcher.tracking.status_poller import StatusPoller
+from launcher.tracking.watcher import Watcher
 from tests.support.events import add_commits, training_state
 from tests.support.fake_commands import FakeRun
 

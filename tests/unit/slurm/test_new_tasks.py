@@ -104,6 +104,6 @@ def test_resubmit_strips_venv_from_path_and_rejects_invalid_node_names(
 ) -> None:
     monkeypatch.setenv("PATH", f"{sys.prefix}/bin:/conda/bin")
     context = TaskContext(Settings(), run, run.manifest(), 0, ("w0",), "50_0", Slurm())
-    assert resubmit(context, {"replicas": [1], "exclude": []}) == {"error": "", "replicas": [1]}
+    assert resubmit(context, {"replicas": [1], "exclude": []}) == {"error": ""}
     assert cluster.tasks[-1].env["PATH"] == "/conda/bin"
     assert "invalid node names" in resubmit(context, {"replicas": [1], "exclude": ["/a/file"]})["error"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from launcher.common.hardware.xids import CATALOG_URL, XidAdvice, xid_advice
-from launcher.monitor.diagnosis.exclusions import BAD_NODE_LOSS_THRESHOLD, losses_by_node
 from launcher.monitor.diagnosis.finding import Finding, make_finding
-from launcher.monitor.state.snapshot import Snapshot
+from launcher.tracking.exclusions import BAD_NODE_LOSS_THRESHOLD, losses_by_node
+from launcher.tracking.state.snapshot import Snapshot
 
 
 def check_gpu_errors(snapshot: Snapshot) -> Iterator[Finding]:

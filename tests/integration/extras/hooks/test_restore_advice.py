@@ -4,7 +4,7 @@ import subprocess
 
 from launcher.common.events import read_events
 from launcher.monitor.diagnosis.rules.storage import check_script_resume
-from launcher.monitor.state.snapshot import Snapshot
+from launcher.tracking.state.snapshot import Snapshot
 from tests.support.advice import commands_in
 from tests.support.events import add_event, training_state
 from tests.support.hooked_scripts import TRAINING_LOOP, HookedScript

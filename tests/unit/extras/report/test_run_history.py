@@ -4,15 +4,15 @@ from dataclasses import replace
 from unittest import mock
 
 from launcher.extras.report import read_history
-from launcher.monitor import watcher
-from launcher.monitor.state.timeline import MAX_CURVE_POINTS, Curve
 from launcher.run.directory import RunDir
+from launcher.tracking import watcher
+from launcher.tracking.state.timeline import MAX_CURVE_POINTS, Curve
 
 
 def test_cached_history_equals_a_full_replay_without_applying_its_events(recorded_run: RunDir) -> None:
     replayed = read_history(recorded_run)
     watcher.update_replay_cache(recorded_run)
-    with mock.patch("launcher.monitor.watcher.apply_event", return_value=[]) as apply_event:
+    with mock.patch("launcher.tracking.watcher.apply_event", return_value=[]) as apply_event:
         cached = read_history(recorded_run)
 
     assert "commit" not in [call.args[1].kind for call in apply_event.call_args_list]

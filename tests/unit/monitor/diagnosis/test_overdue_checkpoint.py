@@ -11,8 +11,8 @@ from launcher.checkpoints.on_disk import saves_in_progress
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.overdue_checkpoint import overdue_step
 from launcher.monitor.exporters.alerts import collect_alerts
-from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.snapshot import ClusterStatus, Snapshot
 from tests.support.events import add_commits, add_event, training_state, with_manifest
 
 

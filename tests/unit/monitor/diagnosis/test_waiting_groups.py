@@ -9,8 +9,8 @@ import pytest
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.display.group_table import render_group_table
-from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.slurm.slurm_records import Job
+from launcher.tracking.state.snapshot import ClusterStatus, Snapshot
 from tests.support.events import add_commits, add_event, array_task, slurm_nodes
 from tests.support.guardian_decisions import state_with_silent_group
 

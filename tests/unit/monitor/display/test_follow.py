@@ -12,13 +12,13 @@ import pytest
 from launcher.common.errors import CriticalError
 from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.jobs import runs
-from launcher.monitor import poll_schedule
 from launcher.monitor.display import follow as monitor
 from launcher.monitor.display.screen import render_screen
-from launcher.monitor.state.group_state import GroupState
-from launcher.monitor.watcher import Watcher
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
+from launcher.tracking import poll_schedule
+from launcher.tracking.state.group_state import GroupState
+from launcher.tracking.watcher import Watcher
 from tests.support.events import squeue_line
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep

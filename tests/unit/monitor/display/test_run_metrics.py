@@ -11,8 +11,8 @@ import pytest
 from launcher.monitor.display import run_metrics
 from launcher.monitor.display.run_metrics import exported_metrics, run_to_json
 from launcher.monitor.display.screen import render_plain_text
-from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Snapshot
+from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.snapshot import Snapshot
 from tests.support.events import add_commits, add_event, training_state, with_manifest
 from tests.support.monitor_states import state_with_data
 

@@ -10,8 +10,8 @@ import urllib.request
 import pytest
 
 from launcher.monitor.exporters.prometheus import PrometheusExporter
-from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
+from launcher.tracking.watcher import Watcher
 from tests.support.paths import REPOSITORY
 
 

@@ -1,0 +1,212 @@
+"""Read the log files of a run as they grow, and merge them into one stream of events."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import os
+import re
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from operator import attrgetter
+from pathlib import Path
+
+from launcher.common.events import read_events
+from launcher.common.events.event_types import Event
+from launcher.lighthouse.log_parser import LighthouseLogParser
+from launcher.run.directory import CANCELLED_FILE, FINISHED_FILE
+from launcher.tracking.logs.line_reader import LineReader
+from launcher.tracking.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser
+
+#: The suffix that logrotate or a user adds to a rotated or compressed log.
+_ROTATION_SUFFIX = re.compile(r"(?:[.-]\d+)*(?:\.(?:gz|bz2|xz))?$")
+
+#: From this many replica groups on, a run is large: its files are read less often, because each read costs a metadata
+#: request on a network file system.
+LARGE_RUN_GROUPS = 16
+#: Intervals between reads of a group's text logs in a large run, while the group is training and while it is not.
+#: These logs only help to explain a failure.
+TEXT_LOG_INTERVAL_SECONDS = 60.0
+FAILED_TEXT_LOG_INTERVAL_SECONDS = 10.0
+
+
+class LogFile:
+    """One log file that is read incrementally and parsed into events."""
+
+    def __init__(
+        self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, clock_offset: float | None = None
+    ) -> None:
+        """Prepare to parse ``path``.
+
+        Args:
+            reader: The parser for a text log, or None if the file contains JSON events.
+            clock_offset: For a standalone log, the seconds by which its clock is ahead of the lighthouse's. None for a
+                file in a run directory, which is never checked for reversed line order.
+        """
+        self.path = path
+        self.reader = reader
+        self.has_events = False
+        self.read_at = -math.inf
+        """Time on the monotonic clock of the latest read that reached the end of the file."""
+        self.replica = replica_from_filename(path) if isinstance(reader, TextLogParser) else None
+        """The replica group whose text log this is, if any."""
+        self._clock_offset = clock_offset or 0.0
+        self._latest_time = 0.0
+        self._lines = LineReader(path, is_standalone=clock_offset is not None)
+
+    def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
+        """Yield the new clock-corrected events, and store any error in ``read_errors``.
+
+        Old routine events of a JSON log are thinned out.
+        """
+        try:
+            for data, is_past in self._lines.read_blocks():
+                events = self.reader.read(data) if self.reader else read_events(data, is_past=is_past)
+                for event in events:
+                    self.has_events = True
+                    # Version 1.2 wrote events without a time when two processes wrote to the same lighthouse log line.
+                    self._latest_time = event.t or self._latest_time
+                    t = self._latest_time - self._clock_offset
+                    yield event if event.t == t else replace(event, t=t)
+            self.read_at = time.monotonic()
+        except OSError as error:
+            read_errors[str(self.path)] = error.strerror or str(error)
+
+
+class EventSource:
+    """A set of log files that are read together as one event stream."""
+
+    def __init__(self, logs: Sequence[LogFile] = ()) -> None:
+        self.read_errors: dict[str, str] = {}
+        """Error messages from the latest read, keyed by path."""
+        self.clock_offsets: Mapping[Path, float] = {}
+        """Seconds by which each skewed log's clock is ahead of the lighthouse's."""
+        self.logs_without_events: Sequence[str] = ()
+        """Files that are readable but contain no events."""
+        self.missing_logs: dict[str, str] = {}
+        """The logs that may still appear, each with the reason why it was not found."""
+        self.has_finished = False
+        """Whether the run directory contains the marker file of a finished run."""
+        self.has_cancel_marker = False
+        """Whether the run directory contains the marker file of a cancelled run."""
+        self._logs = list(logs)
+
+    @property
+    def paths(self) -> list[Path]:
+        return [log.path for log in self._logs]
+
+    def forget_read_times(self) -> None:
+        """Make every log due. The times of earlier reads came from another machine's clock."""
+        for log in self._logs:
+            log.read_at = -math.inf
+
+    def read_new_events(self, *, final: bool, training: Collection[int] | None = None) -> Iterator[Event]:
+        """Yield all new events in rough time order. Errors are stored in ``read_errors``.
+
+        Args:
+            final: Also yield the lighthouse events that would otherwise wait for the next quorum, such as the latest
+                steps.
+            training: In a large run, the groups that are training. The groups' text logs are then read only when they
+                are due.
+        """
+        self.read_errors.clear()
+        self._discover_files()
+        logs = self._logs
+        if training is not None and not final:
+            logs = [log for log in logs if _is_due(log, training)]
+        yield from heapq.merge(*(log.events(self.read_errors) for log in logs), key=attrgetter("t"))
+        self._validate_files()
+        if final:
+            for log in self._logs:
+                if isinstance(log.reader, LighthouseLogParser):
+                    yield from log.reader.trailing_events()
+
+    def _discover_files(self) -> None:
+        """Update the list of log files before each read. Subclasses override this."""
+
+    def _validate_files(self) -> None:
+        """Check the content of the logs after each read. Subclasses override this."""
+
+
+def _is_due(log: LogFile, training: Collection[int]) -> bool:
+    """Return True if a large run's log should be read now."""
+    if log.replica is None:
+        return True
+    interval = TEXT_LOG_INTERVAL_SECONDS if log.replica in training else FAILED_TEXT_LOG_INTERVAL_SECONDS
+    return time.monotonic() - log.read_at >= interval
+
+
+# -- Run directories -------------------------------------------------------------------------
+
+
+class RunDirSource(EventSource):
+    """Reads the logs in a run directory as one event stream, picking up new files on each read.
+
+    Files are found by listing the directory, because a network file system can cache a failed lookup for a minute.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        self._folder = folder
+        self._names: set[str] | None = None
+        """The previous listing."""
+
+    def _discover_files(self) -> None:
+        """Update the list of logs, and check the marker files."""
+        try:
+            names = set(os.listdir(self._folder))
+        except OSError as error:
+            self.read_errors[str(self._folder)] = error.strerror or str(error)
+            return
+
+        if names == self._names:
+            return
+        self.has_finished = FINISHED_FILE in names
+        self.has_cancel_marker = CANCELLED_FILE in names
+        self._logs = [log for log in self._logs if log.path.name in names]  # Drop deleted files.
+
+        new = names
+        if self._names is not None:  # A newly rotated log was already read under its original name.
+            new = {name for name in names - self._names if name == unrotated_name(name)}
+        self._names = names
+        for name in sorted(new, key=_log_sort_key):
+            log = _make_log_file(self._folder / name)
+            if log is not None:
+                self._logs.append(log)
+
+
+def _log_sort_key(name: str) -> tuple[int, str, bool]:
+    """Sort logs in numeric order, with rotated parts first."""
+    base_name = unrotated_name(name)
+    return len(base_name), base_name, name == base_name
+
+
+def _make_log_file(path: Path) -> LogFile | None:
+    """Choose a parser by file name. Returns None if the file is not a log."""
+    base_name = unrotated_name(path.name)
+    if base_name.startswith("lighthouse."):
+        return LogFile(path, None if base_name.endswith(".jsonl") else LighthouseLogParser())
+    if base_name.endswith(".jsonl"):
+        return LogFile(path)
+    if base_name.endswith((".out", ".err")):
+        return LogFile(path, TextLogParser(replica_from_filename(path), EXTERNAL_PATTERNS))
+    return None
+
+
+# -- File names ------------------------------------------------------------------------------
+
+
+def unrotated_name(name: str) -> str:
+    """Return a log's file name without rotation and compression suffixes."""
+    return _ROTATION_SUFFIX.sub("", name)
+
+
+def is_event_log(path: Path) -> bool:
+    return unrotated_name(path.name).endswith(".jsonl")
+
+
+def replica_from_filename(path: Path) -> int | None:
+    """Return a log's group number, such as 3 for ``tft-12_3.err``."""
+    number = re.search(r"_(\d+)\.\w+$", unrotated_name(path.name))
+    return int(number[1]) if number else None

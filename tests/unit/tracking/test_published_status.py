@@ -1,0 +1,36 @@
+"""The file in which a guardian publishes a run's status."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from launcher.run.directory import RunDir
+from launcher.slurm.slurm_records import Job
+from launcher.tracking.published_status import read_published_status
+
+STATUS_OF_1_12 = {
+    "t": 3.0,
+    "last_event": 1.0,
+    "final_log_bytes": None,
+    "queried_at": 2.0,
+    "tasks": [[13, 12, 1, "RUNNING", "worker-1", "None"]],
+    "status": {},
+    "screens": [[80, ["HEALTHY"]]],
+    "cells": [],
+    "exit_code": 0,
+}
+
+
+def test_status_of_version_1_12_is_read_and_written_unchanged(tmp_path: Path) -> None:
+    run = RunDir(tmp_path)
+    run.groups.mkdir()
+    run.published_status.write_text(json.dumps(STATUS_OF_1_12))
+    published = read_published_status(run)
+    assert published is not None
+    assert published.jobs == [Job(job_id=13, array_job_id=12, task=1, state="RUNNING", node="worker-1", reason="None")]
+    published.write(run)
+    assert json.loads(run.published_status.read_text()) == STATUS_OF_1_12
+
+    run.published_status.write_text(json.dumps(STATUS_OF_1_12 | {"tasks": [[13, 12]]}))
+    assert read_published_status(run) is None
