@@ -6,7 +6,6 @@ Each command imports its dependencies lazily, to keep startup fast.
 from __future__ import annotations
 
 import atexit
-import contextlib
 import gc
 import io
 import itertools
@@ -19,7 +18,6 @@ from typing import Annotated
 
 import typer
 
-import launcher
 from launcher.cli import core_commands, debugging_commands, management_commands, setup_commands
 from launcher.cli.arguments import echo
 from launcher.cli.options import WORKFLOW, GroupedCommands
@@ -47,14 +45,9 @@ for section in (core_commands, setup_commands, management_commands, debugging_co
 def _print_version(requested: bool) -> None:
     if not requested:
         return
-    from launcher.common.system import run
+    from launcher.common.version import describe_version
 
-    root = Path(__file__).resolve().parents[2]
-    commit = ""
-    if (root / ".git").exists():
-        with contextlib.suppress(KitError):
-            commit = run(["git", "-C", str(root), "rev-parse", "--short=8", "HEAD"]).stdout.strip()
-    echo(f"{launcher.__version__} ({commit})" if commit else launcher.__version__)
+    echo(describe_version())
     raise typer.Exit
 
 

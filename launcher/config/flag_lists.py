@@ -13,16 +13,20 @@ CONFIG_MODULE_FIELD = "job.custom_config_module"
 _NEGATION = re.compile(r"\.no_(?=\w+$)")
 
 
-def flags_by_field(flags: Sequence[str]) -> dict[str, list[str]]:
-    """Map each field to its effective flag, followed by any separate values."""
+def split_flags(flags: Sequence[str]) -> list[tuple[str, list[str]]]:
+    """Return the field of each flag, with the flag and any separate values."""
     groups: list[tuple[str, list[str]]] = []
     for argument, name in zip(flags, fields_set_by(flags), strict=True):
         if name or not groups:
             groups.append((_NEGATION.sub(".", name), []))
         groups[-1][1].append(argument)
+    return groups
 
+
+def flags_by_field(flags: Sequence[str]) -> dict[str, list[str]]:
+    """Map each field to its effective flag, followed by any separate values."""
     by_field: dict[str, list[str]] = {}
-    for name, arguments in groups:
+    for name, arguments in split_flags(flags):
         if name != CONFIG_MODULE_FIELD or name not in by_field:
             by_field[name] = arguments
     return by_field

@@ -45,7 +45,8 @@ def start_for_run(
         if name:
             folder = LighthouseDir(outputs.lighthouses / name)
         options = {"outputs": outputs.root, "host": host, "port": port, "name": folder.name}
-        args = ["lighthouse", "up", "--with-run", *flags, *(f"--{key}={value}" for key, value in options.items())]
+        args = ["lighthouse", "up", "--with-run", "--reserved", *flags]
+        args += [f"--{key}={value}" for key, value in options.items()]
         try:
             return start_lighthouse(args, folder, env), folder
         except UsageError:

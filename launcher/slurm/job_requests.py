@@ -124,11 +124,12 @@ def _memory_flags(job: Mapping[str, str], script: str) -> list[str]:
 
 def _gres_flags(job: Mapping[str, str]) -> list[str]:
     # Depending on the Slurm version, an entry is "gres:gpu:8", "gres/gpu:8" or "gres/gpu=8".
-    per_job, per_node = (
+    per_job, per_task, per_node = (
         [re.sub("^gres[:/]", "", entry).replace("=", ":") for entry in job.get(field, "").split(",") if entry]
-        for field in ("TresPerJob", "TresPerNode")
+        for field in ("TresPerJob", "TresPerTask", "TresPerNode")
     )
     flags = [f"--gpus={entry.removeprefix('gpu:')}" for entry in per_job if entry.startswith("gpu:")]
+    flags += [f"--gpus-per-task={entry.removeprefix('gpu:')}" for entry in per_task if entry.startswith("gpu:")]
     if others := [entry for entry in per_node if not entry.startswith("gpu:")]:
         flags.append(f"--gres={','.join(others)}")
     gpus = [entry.removeprefix("gpu:") for entry in per_node if entry.startswith("gpu:")]

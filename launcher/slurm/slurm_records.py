@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from launcher.common.errors import QueryError
 from launcher.common.timestamps import time_in
@@ -32,6 +33,17 @@ CLOCK_SKEW_SECONDS = 10.0
 #: The fields that `parse_jobs` reads. The reason and the command may contain the separator.
 SQUEUE_FORMAT = "%A|%F|%K|%T|%N|%S|%v|%P|%r|%Q|%e|%x|%o"
 _SQUEUE_LINE = re.compile(r" *([0-9]{1,18}) *" + r"\|([^|]*)" * 7 + r"\|(.*?)(?:\|(\d+)\|([^|]*)\|([^|]*)\|(.*))?")
+
+
+class QueuedCommand(NamedTuple):
+    """What squeue shows of the sbatch command of a job or array."""
+
+    last_task: int
+    """The highest active index of an array, or else 0."""
+    placement: str
+    """The partition, the number of nodes and the working directory."""
+    command: str
+    """The job script's path. Some versions of Slurm append its arguments."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

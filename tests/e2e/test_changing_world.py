@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from launcher.lighthouse import LighthouseDir
+from launcher.run.module_copies import read_module
 from launcher.tools.sandbox import Sandbox
 from tests.support.advice import commands_in, wait_for_line
 from tests.support.paths import REPOSITORY
@@ -89,7 +90,7 @@ def test_rejoins_alerts_uploads_and_after_checkpoint_survive_a_clone_update_and_
     kill_uploaders(run)
 
 
-def test_group_with_an_edited_model_reports_it_once_without_disturbing_the_other_and_the_advice_works(
+def test_requeued_group_keeps_the_runs_model_and_the_advice_applies_the_edit(
     clone: Workspace, sandbox: Sandbox
 ) -> None:
     flags = "--training.steps 5000 --checkpoint.enable --checkpoint.interval 1000"
@@ -98,36 +99,26 @@ def test_group_with_an_edited_model_reports_it_once_without_disturbing_the_other
         live_run.wait_for_full_quorum()
         with (clone.root / "tiny_llama.py").open("a") as model:
             model.write('llama3_args["tiny"].rope_theta = 7\n')
-        live_run.recover_from(lambda: live_run.rank(1).kill())  # The fork server has the original model.
-        failed_commits = live_run.failed_commits
 
-        sandbox.slurm().requeue(f"{run.array_job_id}_1")
-        eventually(lambda: live_run.state.groups[1].latest_attempt.fatal_error, 90, "the group gives up")
+        live_run.recover_from(lambda: sandbox.slurm().requeue(f"{run.array_job_id}_1"))
 
-        group = live_run.state.groups[1]
-        assert "changed since the run started: module tiny_llama." in group.latest_attempt.fatal_error
-        assert (group.attempt, live_run.failed_commits) == (3, failed_commits)
-        assert not run.node_failures.exists()
-        eventually(lambda: alerts(clone, "replica_missing"), 60, "the alert")
-        status = " ".join(shell.launcher("status", run.name, code=3).split())
-        assert "NEEDS ATTENTION" in status
-        assert "module tiny_llama" in status
-        (advice,) = re.findall(r"run `(.*?)`", group.latest_attempt.fatal_error)
+        (finding,) = json.loads(shell.launcher("status", run.name, "--json"))["findings"]
+        assert (finding["kind"], "tiny_llama.py" in finding["message"]) == ("edit_not_applied", True)
+        (advice,) = re.findall(r"run `(.*?)`", finding["message"])
         shell.sh("bash", "-ec", advice, timeout=180)
         resumed = clone.outputs.runs()[-1]
         try:
             new_run = LiveRun(shell, sandbox, resumed, 2)
             with new_run.watcher:
                 new_run.wait_for_full_quorum()
+            assert b"rope_theta = 7" in read_module(resumed, "tiny_llama").source
         finally:
             shell.launcher("cancel", "--now", resumed.name)
 
 
-def test_first_group_of_a_grown_run_is_rejected_and_rejoins_after_the_edit_is_undone(
+def test_first_group_of_a_grown_run_is_rejected_without_disturbing_the_other_and_rejoins_after_the_change_is_undone(
     clone: Workspace, sandbox: Sandbox
 ) -> None:
-    model = clone.root / "tiny_llama.py"
-    original = model.read_text()
     job = submit_run(clone.with_env({"TFT_LIGHTHOUSE_PORT": PORT}), "configs/debug-cpu.toml", "--replicas=1")
     live_run = LiveRun(clone, sandbox, clone.outputs.run_for_array(job), 2)
     try:
@@ -136,13 +127,16 @@ def test_first_group_of_a_grown_run_is_rejected_and_rejoins_after_the_edit_is_un
             clone.launcher("scale", live_run.run.name, "--replicas=2")
             live_run.wait_for_full_quorum()
 
-            model.write_text(original + 'llama3_args["tiny"].rope_theta = 7\n')
+            original = live_run.run.signature.read_text()
+            live_run.run.signature.write_text(json.dumps(json.loads(original) | {"torch": "2.0.0"}))
             sandbox.slurm().requeue(f"{job}_0")
             eventually(lambda: alerts(clone, "replica_missing"), 120, "the alert")
             (alert,) = alerts(clone, "replica_missing")
-            assert "changed since the run started: module tiny_llama." in alert
+            assert "changed since the run started: torch (" in alert
+            assert not live_run.run.node_failures.exists()
+            assert "NEEDS ATTENTION" in clone.launcher("status", live_run.run.name, code=3)
 
-            model.write_text(original)
+            live_run.run.signature.write_text(original)
             clone.sh("bash", "-ec", re.findall(r"run `(.*?)`", alert)[-1])
             live_run.wait_for_full_quorum()
     finally:

@@ -84,19 +84,20 @@ def finding_kinds(workspace, run, code=0):
     }
 
 
-def test_only_group_reports_an_edit_and_survives_a_crash_in_its_last_callback(workspace, start):
+def test_only_group_keeps_its_module_and_survives_a_crash_in_its_last_callback(workspace, start):
     terminal, run = start(1)
-    (workspace.root / "mine.py").write_text(f"{MODULE}# A comment.\n")
+    (workspace.root / "mine.py").write_text(MODULE.replace("LAYERS = 2", "LAYERS = 1  # The next ablation."))
     (run.path / "crash at the end").touch()
     assert finish(terminal, run) == 0, terminal.text
     assert [event.step for event in events(run, "loaded")] == [4, 8]
-    assert finding_kinds(workspace, run) == {"code_changed", "callback_incomplete"}
+    assert finding_kinds(workspace, run) == {"edit_not_applied", "callback_incomplete"}
 
 
-def test_only_group_stops_at_once_after_an_edit_that_removes_a_layer(workspace, start):
+def test_only_group_stops_at_once_after_an_edit_if_a_purge_has_deleted_its_copy(workspace, start):
     terminal, run = start(1)
     signature = run.signature.read_text()
-    (workspace.root / "mine.py").write_text(MODULE.replace("LAYERS = 2", "LAYERS = 1  # The next ablation."))
+    (workspace.root / "mine.py").write_text(f"{MODULE}# A comment.\n")
+    shutil.rmtree(run.modules)
     assert finish(terminal, run) != 0
     assert [event.get("cause") for event in events(run, "exit")][1:] == ["MISMATCH"]
     assert sorted(os.listdir(run.checkpoints)) == ["step-2", "step-4"]
@@ -104,7 +105,7 @@ def test_only_group_stops_at_once_after_an_edit_that_removes_a_layer(workspace, 
 
     (workspace.root / "mine.py").write_text(MODULE.replace("step.step == 5", "False"))
     advice = f"submit --resume {run.name} --cluster local"
-    assert f"Undo the change and run `launcher {advice}`" in terminal.text
+    assert f"launcher {advice}`" in terminal.text
     workspace.with_env({"TFT_RANKS_PER_NODE": "1"}).launcher(*advice.split(), timeout=200)
 
 

@@ -68,8 +68,6 @@ def test_sbatch_and_submit_create_the_same_manifest(start_cluster):
 
     submitted, plain = (asdict(run.manifest()) for run in cluster.outputs.runs())
     assert plain["lighthouse_name"].startswith("login-1")
-    assert plain.pop("arguments_checksum"), "only the tasks of a plain sbatch can have different arguments"
-    assert not submitted.pop("arguments_checksum")
     for name in ("run", "array_job_id", "folder", "created", "lighthouse", "lighthouse_name"):
         del submitted[name], plain[name]
     assert plain == submitted

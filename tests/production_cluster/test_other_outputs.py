@@ -24,8 +24,7 @@ def test_cancel_saves_and_its_resume_command_keeps_the_disk(start_cluster, kind)
     cluster = start_cluster(1, trainer=True)
     cluster.run(f"export TFT_MIN_STEP_SECONDS=1; {COMMANDS[kind]}")
     outputs = Outputs(cluster.home / "my runs")
-    pattern = "classic/1" if kind == "conventional" else "torchft/tft-1"
-    folder = outputs.root / pattern
+    folder = outputs.root / ("classic/1" if kind == "conventional" else "torchft/tft-1")
     eventually(lambda: count_lines('"committed":true', folder / "tft-1_0.events.jsonl") > 2, 300, "the run trains")
 
     assert "HEALTHY" in cluster.run("launcher status")

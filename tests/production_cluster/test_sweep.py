@@ -145,16 +145,29 @@ def test_advice_after_a_reboot_reconnects_every_run_without_another_outage(start
     eventually(lambda: sum(bool(folder.address()) for folder in folders) == 1, 90, "one lighthouse is left", 1)
 
 
-def test_status_warns_about_an_edited_config_and_an_array_that_is_meant_as_a_sweep(start_cluster: StartCluster) -> None:
+def test_corrected_config_applies_and_a_task_with_another_learning_rate_exits(start_cluster: StartCluster) -> None:
     cluster = start_cluster(2, trainer=True, accounting=False)
     cluster.run(f"cp $TFT_CONFIG ~/mine.toml; {LIGHTHOUSE_UP}")
     by_index = '"$@" --optimizer.lr "1e-$((3 + SLURM_ARRAY_TASK_ID))"'
     cluster.put("mine.sh", (REPOSITORY / JOB_SCRIPT).read_text().replace('"$@"', by_index))
-    run = sbatch(cluster, "--hold --array=0-1 ~/mine.sh ~/mine.toml --training.steps 3")
+    run = sbatch(cluster, "--hold --array=0-1 ~/mine.sh ~/mine.toml --training.steps 3 --start-wait 5")
     cluster.run(f"sleep 1; echo >>~/mine.toml; scontrol release {run.array_job_id}")
     eventually(lambda: not cluster.queue(), 240, "both tasks end", 2)
 
     status = json.loads(cluster.run("launcher status --json", code=None))
 
     assert "mine.toml changed after sbatch" in status["plan_notes"][0]
-    assert "arguments_differ" in [finding["kind"] for finding in status["findings"]]
+    assert sorted(cluster.job(str(run.array_job_id)).split()) == ["COMPLETED", "FAILED"]
+    assert "one array per experiment" in json.dumps(status)
+
+
+def test_sweep_over_one_file_trains_only_its_last_job(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(1, trainer=True, accounting=False)
+    command = "sbatch --parsable --hold -N 1 llama3.1-8b-pretraining.sh ~/mine.toml --training.steps 2"
+    edit = 'sed "s/^lr = .*/lr = $lr/" outputs/tiny.toml >~/mine.toml'
+    jobs = cluster.run(f"unset TFT_CONFIG; for lr in 1e-3 2e-3 3e-3; do {edit}; {command}; done").split()
+    cluster.run(f"scontrol release {','.join(jobs)}")
+    eventually(lambda: not cluster.queue(), 240, "the jobs end", 2)
+
+    assert list(map(cluster.job, jobs)) == ["FAILED", "FAILED", "COMPLETED"]
+    assert "mine.toml changed after sbatch" in cluster.run(f"launcher status {jobs[0]}", code=None)

@@ -9,6 +9,8 @@ from pathlib import Path
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import slowdown
 
+SCONTROL_OF_ARRAY_TASK = "#!/bin/sh\necho JobId=$SLURM_JOB_ID ArrayJobId=7 SubmitTime=$(($(date +%s) + 5))\n"
+
 
 def bash(text: str, folder: Path, **env: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(

@@ -195,7 +195,7 @@ def test_model_check_subprocess_reports_problems_and_missing_torch(
     assert "there is no torch" in torchtitan_check.run_model_check(settings, [], 2).note
 
 
-def test_custom_data_loader_and_wrong_document_masks_produce_warnings(
+def test_custom_data_loader_is_rejected_in_a_new_run_and_wrong_document_masks_produce_a_warning(
     check_on_8_ranks: Callable[..., dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     from torchtitan.protocols import train_spec
@@ -205,6 +205,10 @@ def test_custom_data_loader_and_wrong_document_masks_produce_warnings(
     assert check_on_8_ranks(*SMALL_LLAMA, data)["note"] == ""
     spec = replace(train_spec.get_train_spec("llama3"), build_dataloader_fn=list)
     monkeypatch.setitem(train_spec._extra_train_specs, "llama3", spec)
+    (problem,) = check_on_8_ranks(*SMALL_LLAMA, data)["problems"]
+    assert "custom build_dataloader_fn" in problem
+    resume = f"--checkpoint.initial_load_path={tmp_path}", "--checkpoint.no_initial_load_model_only"
+    assert not check_on_8_ranks(*SMALL_LLAMA, data, *resume)["problems"]
     loader, mask = check_on_8_ranks("--model.flavor=debugmodel_flex_attn", data)["note"].splitlines()
     assert "ignores build_dataloader_fn in" in loader
     assert "end with another token" in mask

@@ -42,7 +42,7 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     ),
     "arguments_differ": FindingKind(
         "warning",
-        "The job script gave the tasks of one array different arguments",
+        "The tasks of one array gave your training script different arguments",
         "Yes, with the arguments of one task",
         "For a sweep, run `sbatch` once per experiment",
     ),
@@ -82,7 +82,7 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     ),
     "code_changed": FindingKind(
         "warning",
-        "A run with one replica group restarted with edited code, other packages or other GPUs",
+        "A run with one replica group restarted with other packages or GPUs, or its command with edited files",
         "Yes, with the changes",
         "If they are not intended, undo them and resume from an earlier checkpoint",
     ),
@@ -101,6 +101,12 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Saves succeed only by deleting an old checkpoint first",
         "Yes",
         "[Free some space](../guides/checkpoints.md#free-disk-space)",
+    ),
+    "edit_not_applied": FindingKind(
+        "warning",
+        "You edited a module or a script after the run had copied it, and a replica group has started since",
+        "Yes, with the original code",
+        "To apply the edit, cancel the run and resume it",
     ),
     "ended_early": FindingKind(
         "critical",

@@ -8,6 +8,7 @@ from launcher.common.events.event_types import (
     AfterCheckpointEvent,
     CodeChangedEvent,
     ComparisonEvent,
+    EditsEvent,
     NetworkEvent,
     OnAlertEvent,
     OtherArgumentsEvent,
@@ -16,7 +17,7 @@ from launcher.common.events.event_types import (
 )
 from launcher.common.output import format_names
 
-RunReport = AfterCheckpointEvent | CodeChangedEvent | OnAlertEvent | OtherArgumentsEvent | WandbEvent
+RunReport = AfterCheckpointEvent | CodeChangedEvent | EditsEvent | OnAlertEvent | OtherArgumentsEvent | WandbEvent
 #: These are ignored if they come from an earlier attempt.
 AttemptReport = ComparisonEvent | NetworkEvent | SkippedEvent
 
@@ -29,6 +30,8 @@ class Reports:
     after_checkpoint_problems: list[str] = field(default_factory=list)
     groups_with_other_arguments: set[int] = field(default_factory=set)
     code_changes: set[str] = field(default_factory=set)
+    edited_files: list[str] = field(default_factory=list)
+    """The user's files that differed from the run's copies when a group last started."""
     skipped_steps: dict[int, str] = field(default_factory=dict)
     """Steps that were skipped because of a non-finite gradient, each with a description of its data."""
     sdc_check_off_reason: str = ""
@@ -53,6 +56,8 @@ class Reports:
             case CodeChangedEvent():
                 self.code_changes.update(event.changes)
                 return f"the run continues with changes to {format_names(event.changes)}"
+            case EditsEvent():
+                self.edited_files = list(event.files)
             case SkippedEvent() if int(event.step) not in self.skipped_steps:
                 self.skipped_steps[int(event.step)] = str(event.data)
                 return f"step {int(event.step)} was skipped because its gradient is not finite ({event.data})"

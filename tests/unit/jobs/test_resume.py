@@ -18,7 +18,7 @@ from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
 
-def test_resume_from_plain_torchtitan_folder_uses_latest_or_given_step_and_ignores_skip_steps(tmp_path: Path) -> None:
+def test_resume_from_plain_torchtitan_folder_uses_latest_or_given_step_and_rejects_skip_steps(tmp_path: Path) -> None:
     for step in (4, 20):
         write_checkpoint(tmp_path / "checkpoint" / f"step-{step}", "layers.0.weight")
     for source, step in (tmp_path, 20), (tmp_path / "checkpoint" / "step-4", 4):
@@ -29,9 +29,8 @@ def test_resume_from_plain_torchtitan_folder_uses_latest_or_given_step_and_ignor
             "--training.steps=900",
         ]
 
-    warnings: list[str] = []
-    resolve_run_settings({"replicas": 2}, {}, "", str(tmp_path), warnings.append, skip_steps=3)
-    assert ["--skip-steps has no effect" in line for line in warnings] == [True]
+    with pytest.raises(UsageError, match="remove --skip-steps"):
+        resolve_run_settings({"replicas": 2}, {}, "", str(tmp_path), skip_steps=3)
 
 
 def test_resume_inherits_settings_and_latest_checkpoint_of_the_run(tmp_path: Path) -> None:

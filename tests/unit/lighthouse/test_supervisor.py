@@ -153,13 +153,20 @@ def test_reused_lighthouse_stops_the_guardian_of_its_previous_run(folder: Lighth
 def test_per_run_lighthouse_stops_if_never_claimed(
     logged_lines: list[str], folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lighthouse = make_supervisor(folder, with_run=True)
+    lighthouse = make_supervisor(folder, with_run=True, is_reserved=True)
     lighthouse.poll()
     assert not lighthouse.should_stop
 
     monkeypatch.setattr(supervisor, "UNCLAIMED_TIMEOUT_SECONDS", 0.0)
     lighthouse.poll()
     assert (lighthouse.should_stop, logged_lines) == (True, ["no run claimed this lighthouse"])
+
+
+def test_users_lighthouse_with_run_outlasts_the_wait_in_the_queue(folder, monkeypatch):
+    monkeypatch.setattr(supervisor, "UNCLAIMED_TIMEOUT_SECONDS", 0.0)
+    lighthouse = make_supervisor(folder, with_run=True)
+    lighthouse.poll()
+    assert not lighthouse.should_stop
 
 
 @pytest.mark.parametrize(

@@ -58,14 +58,18 @@ def test_cooldown_that_does_not_decay_gets_warning(inherited, outcome):
     assert "warning" not in fixed.text
 
 
-def test_dataset_name_that_path_overrides_gets_warning():
+def test_dataset_flag_overrides_the_configs_path_and_two_flags_get_a_warning():
     expected = submit("--training.dataset=b").samples(1, 2)
     resumes.write_dataset("data/web", 3)
     assert "overrides" not in submit("--training.dataset_path=data/web").text
     Path("c.toml").write_text(resumes.CONFIG.replace('dataset = "a"', 'dataset = "label"\ndataset_path = "data/web"'))
     assert "overrides" not in submit().text
 
-    overridden = submit("--training.dataset=b")
+    assert submit("--training.dataset=b").samples(1, 2) == expected
+    for label in "label", "web":
+        assert "will have read data/web" in submit(f"--training.dataset={label}").text
+
+    overridden = submit("--training.dataset=b", "--training.dataset_path=data/web")
     assert "will have read data/web" in overridden.text
     fixed = submit("--training.dataset=b", advised_flag(overridden, "overrides the dataset name b"))
     assert fixed.samples(1, 2) == expected

@@ -91,3 +91,34 @@ def test_make_setup_recreates_environment_only_if_its_python_is_broken_or_unsupp
 
     assert result.returncode == 0, result.stderr
     assert (clone / "was-made-anew").exists() is not works
+
+
+@pytest.mark.parametrize(
+    ("arguments", "has_packages", "guard_code", "is_rejected"),
+    [
+        ([".env/.installed"], True, 3, False),  # An update has only touched the requirements.
+        ([".env/.installed"], False, 3, True),
+        ([".env/.installed"], False, 0, False),
+        ([".env/.installed"], False, 1, False),  # The environment is too broken to run the guard.
+        (["setup", "PYTHON=python3.12"], True, 3, True),
+        (["clean"], True, 3, True),
+        (["clean"], True, 0, False),
+    ],
+)
+def test_make_changes_the_environment_only_if_no_run_uses_it(clone, arguments, has_packages, guard_code, is_rejected):
+    write_script(clone / ".env/bin/pip", "true")
+    write_script(
+        clone / ".env/bin/python",
+        f"""case $* in
+        *environment_guard) exit {guard_code} ;;
+        *--dry-run*) exit {int(not has_packages)} ;;
+        *--requirement*) touch installed ;;
+        esac""",
+    )
+    write_script(clone / "programs/python3.12", '[ "$2" != venv ] || touch installed')
+    os.utime(clone / ".env/.installed", (1e9, 1e9))
+
+    result = make(clone, *arguments)
+
+    has_changed = (clone / "installed").exists() or not (clone / ".env").exists()
+    assert (bool(result.returncode), has_changed) == (is_rejected, not is_rejected), result.stderr

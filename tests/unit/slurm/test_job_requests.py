@@ -9,6 +9,11 @@ from launcher.slurm.job_requests import sbatch_flags, with_current_requests, wit
 from tests.support.fake_commands import FakeRun
 
 
+@pytest.mark.parametrize("per_task", ["gres:gpu:2", "cpu=8,gres/gpu=2"])
+def test_copy_of_a_task_keeps_its_gpus_per_task(per_task):
+    assert sbatch_flags({"TresPerTask": per_task})[-2:] == ["--gpus-per-task=2", "--gpus-per-node="]
+
+
 @pytest.mark.parametrize("gpus", ["gres:gpu:h100:4", "gres/gpu:h100:4", "gres/gpu:h100=4"])
 def test_sbatch_flags_request_same_resources_as_existing_job(fake_run: FakeRun, gpus: str) -> None:
     scontrol_output = f"""JobId=2 ArrayJobId=1 ArrayTaskId=0 JobName=my run
