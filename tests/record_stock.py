@@ -24,6 +24,7 @@ import psutil
 
 from launcher.common.network import free_ports
 from tests.support.paths import FIXTURES, REPOSITORY
+from tests.support.processes import kill_tree
 from tests.support.waiting import eventually
 
 STEPS = 60
@@ -34,6 +35,10 @@ TITAN = (
     *("--fault_tolerance.enable", "--fault_tolerance.process_group=gloo", "--fault_tolerance.group_size=2"),
     *("--fault_tolerance.replica_id={group}", "--job.dump_folder={folder}/dump", "--metrics.no-disable-color-printing"),
 )
+VALIDATION = (
+    *("--validation.enable", "--validation.dataset=debug", "--validation.freq=10", "--validation.steps=1"),
+    *("--validation.seq_len=16", "--validation.local_batch_size=1"),
+)
 #: Runs a command with only a loopback interface and a neutral host name.
 ISOLATE = "unshare", "--net", "--uts", "sh", "-c", 'ip link set lo up && hostname localhost && exec "$@"', "sh"
 
@@ -41,29 +46,17 @@ ISOLATE = "unshare", "--net", "--uts", "sh", "-c", 'ip link set lo up && hostnam
 class Scenario(NamedTuple):
     ranks: int
     arguments: tuple[str, ...]
-    trains: bool = True
+    commits: int = 12
+    """The number of commits after which group 1 is killed, or 0 if the job crashes by itself."""
 
 
 SCENARIOS = {
-    "validation": Scenario(
-        2,
-        (*TITAN, "--validation.enable", "--validation.dataset=debug", "--validation.freq=10", "--validation.steps=1")
-        + ("--validation.seq_len=16", "--validation.local_batch_size=1"),
-    ),
+    "validation": Scenario(2, (*TITAN, *VALIDATION)),
     "pipeline": Scenario(2, (*TITAN, "--parallelism.pipeline_parallel_degree=2", "--training.local_batch_size=2")),
-    "diloco": Scenario(2, (*TITAN, "--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=6")),
+    "diloco": Scenario(2, (*TITAN, "--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=6"), 2),
     "script": Scenario(1, ("tests/trainers/plain_torchft.py",)),
-    "no-tokenizer": Scenario(2, (*TITAN, "--model.hf_assets_path=missing"), trains=False),
+    "no-tokenizer": Scenario(2, (*TITAN, "--model.hf_assets_path=missing"), 0),
 }
-
-
-def kill_tree(process: subprocess.Popen[bytes]) -> None:
-    if process.poll() is None:
-        for child in psutil.Process(process.pid).children(recursive=True):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                child.kill()
-        process.kill()
-    process.wait(30)
 
 
 def run_job(scenario: Scenario, folder: Path, stack: contextlib.ExitStack) -> None:
@@ -85,19 +78,18 @@ def run_job(scenario: Scenario, folder: Path, stack: contextlib.ExitStack) -> No
 
     def has_trained() -> bool:
         assert groups[1].poll() is None, (folder / "job_1.out").read_text()
-        commits = (folder / "job_1.out").read_text().count("should_commit=True")
-        return commits >= (2 if "--fault_tolerance.sync_steps=6" in scenario.arguments else 12) * scenario.ranks
+        return (folder / "job_1.out").read_text().count("should_commit=True") >= scenario.commits * scenario.ranks
 
     start("lighthouse.log", programs / "torchft_lighthouse", f"--bind=127.0.0.1:{port}", "--min_replicas=1")
     groups = [start_group(0), start_group(1)]
-    if scenario.trains:
+    if scenario.commits:
         eventually(has_trained, 200, "group 1 trains", interval=0.3)
         psutil.Process(groups[1].pid).children()[0].kill()
         groups[1].wait(60)
         groups[1] = start_group(1)
     for group, process in enumerate(groups):
         has_succeeded = process.wait(300) == 0
-        assert has_succeeded == scenario.trains, (folder / f"job_{group}.out").read_text()
+        assert has_succeeded == bool(scenario.commits), (folder / f"job_{group}.out").read_text()
 
 
 def archive_logs(folder: Path, name: str) -> None:

@@ -35,6 +35,7 @@ from launcher.tracking.logs.slurm_polling import events_from_status, list_checkp
 from launcher.tracking.logs.standalone_logs import StandaloneLogSource
 from launcher.tracking.replay_cache import Replay, code_fingerprint, load_replay, save_replay
 from launcher.tracking.state.event_handlers import MonitorNotice, apply_event
+from launcher.tracking.state.event_handlers.standalone_jobs import begins_new_job
 from launcher.tracking.state.group_state import GroupState
 from launcher.tracking.state.late_groups import slowest_step_seconds, update_stalled_groups
 from launcher.tracking.state.requeues import should_requeue_task
@@ -275,13 +276,26 @@ class Watcher:
     def _apply_event(self, event: Event) -> list[MonitorNotice]:
         """Apply an event. A malformed event must not stop the monitor."""
         try:
-            notices = apply_event(self.state, event)
+            notices = self._replace_earlier_job(event) if self.state.from_standalone_logs else []
+            notices += apply_event(self.state, event)
         except (TypeError, ValueError, KeyError) as error:  # Its fields do not match their declared types.
             log_absorbed(f"apply a {event.kind} event", error)
             return []
         self._poller.note_event(event)
         self.on_event(self.state, event)
         return notices
+
+    def _replace_earlier_job(self, event: Event) -> list[MonitorNotice]:
+        """Start with a new state if standalone logs continue with another job."""
+        earlier = self.state
+        if not begins_new_job(earlier, event):
+            return []
+        self.state = RunState(from_standalone_logs=True, reports=earlier.reports)
+        self.state.progress.logged_steps.count = earlier.progress.logged_steps.count  # W&B's sender continues there.
+        self.state.job_begun_at = event.t
+        self.state.quorum.lighthouse_starts = earlier.quorum.lighthouse_starts
+        outcome = "completed" if earlier.reached_last_step else "stopped"
+        return [MonitorNotice(event.t, f"a new job begins; the previous one {outcome} at {earlier.progress_label}")]
 
     # -- Current state -----------------------------------------------------------------------
 

@@ -14,44 +14,12 @@ import pytest
 from launcher.common.network import free_ports
 from tests.support.live_monitor import live_monitor
 from tests.support.paths import REPOSITORY
+from tests.support.processes import kill_tree
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
-SCRIPT = """
-import logging, os, time
-from datetime import timedelta
-
-import torch
-from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-
-logging.basicConfig(level=logging.INFO)
-layer = torch.nn.Linear(2, 3)
-manager = Manager(
-    pg=ProcessGroupGloo(timeout=timedelta(seconds=10)),
-    min_replica_size=1,
-    load_state_dict=layer.load_state_dict,
-    state_dict=layer.state_dict,
-    replica_id=f"train_ddp_{os.environ['REPLICA_GROUP_ID']}",
-    hostname="localhost",
-)
-model = DistributedDataParallel(manager, layer)
-optimizer = Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
-while True:
-    optimizer.zero_grad()
-    model(torch.rand(2, 2)).sum().backward()
-    optimizer.step()
-    time.sleep(0.5)
-"""
-
-
-def kill_tree(process: subprocess.Popen[bytes]) -> None:
-    if process.poll() is None:
-        for child in psutil.Process(process.pid).children(recursive=True):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                child.kill()
-        process.kill()
-    process.wait(30)
+SCRIPT = REPOSITORY / "tests" / "trainers" / "plain_torchft.py"
 
 
 def test_monitor_reports_a_killed_rank_its_recovery_and_the_end_of_the_job(tmp_path: Path) -> None:
@@ -61,9 +29,9 @@ def test_monitor_reports_a_killed_rank_its_recovery_and_the_end_of_the_job(tmp_p
         "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}",
         "GLOO_SOCKET_IFNAME": "lo",
         "OMP_NUM_THREADS": "1",
+        "STEPS": "100000",
         "PYTHONPATH": str(REPOSITORY),
     }
-    (tmp_path / "train.py").write_text(SCRIPT)
     argv = [sys.executable, "-m", "launcher", "monitor", "--lighthouse-log", "lighthouse.log", "--replica-log", "53"]
 
     with live_monitor(argv, tmp_path, env) as monitor, contextlib.ExitStack() as stack:
@@ -75,7 +43,7 @@ def test_monitor_reports_a_killed_rank_its_recovery_and_the_end_of_the_job(tmp_p
             return process
 
         def start_group(group: int) -> subprocess.Popen[bytes]:
-            torchrun = programs / "torchrun", f"--master_port={free_ports(1)[0]}", "--nproc_per_node=1", "train.py"
+            torchrun = programs / "torchrun", f"--master_port={free_ports(1)[0]}", "--nproc_per_node=1", SCRIPT
             return start(f"53/job-53_{group}.out", *torchrun, REPLICA_GROUP_ID=str(group))
 
         def wait_for_commits(group: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
@@ -31,7 +32,8 @@ def test_monitor_waits_for_the_log_and_exports_a_loss_and_a_recovery(tmp_path: P
         with opener.open(f"http://127.0.0.1:{port}", timeout=10) as response:
             return response.read().decode()
 
-    with live_monitor(argv, tmp_path, os.environ | {"PYTHONPATH": str(REPOSITORY)}) as monitor:
+    env = os.environ | {"PYTHONPATH": str(REPOSITORY), "TFT_ON_ALERT": 'printf "%s\\n" "$ALERT" >> alerts'}
+    with live_monitor(argv, tmp_path, env) as monitor:
         monitor.wait_for("waiting for lighthouse.log")
         append(log, *(quorum_line(time.time(), 1, {"ft_0:a": step, "ft_1:b": step}) for step in (20, 21)))
         monitor.wait_for("2 of 2 replica groups")
@@ -44,3 +46,15 @@ def test_monitor_waits_for_the_log_and_exports_a_loss_and_a_recovery(tmp_path: P
         monitor.stop()
         monitor.assert_one_loss_and_recovery()
         assert len(monitor.wandb.alerts) == 2
+    alerts = [json.loads(line) for line in (tmp_path / "alerts").read_text().splitlines()]
+    assert [(alert["kind"], alert["replica"]) for alert in alerts] == [("replica_lost", 1), ("replica_recovered", 1)]
+
+
+def test_monitor_reports_a_failing_alert_command(tmp_path: Path) -> None:
+    append(tmp_path / "lighthouse.log", quorum_line(time.time(), 1, {"ft_0:a": 9, "ft_1:b": 9}))
+    append(tmp_path / "lighthouse.log", quorum_line(time.time(), 2, {"ft_0:a": 9}))
+    argv = [sys.executable, "-m", "launcher", "monitor", "--lighthouse-log", "lighthouse.log"]
+    with live_monitor(
+        argv, tmp_path, os.environ | {"PYTHONPATH": str(REPOSITORY), "TFT_ON_ALERT": "exit 7"}
+    ) as monitor:
+        monitor.wait_for("WARNING alerts_lost: alerts are not delivered")

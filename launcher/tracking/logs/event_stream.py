@@ -35,14 +35,13 @@ class LogFile:
     """One log file that is read incrementally and parsed into events."""
 
     def __init__(
-        self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, clock_offset: float | None = None
+        self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, *, is_standalone: bool = False
     ) -> None:
         """Prepare to parse ``path``.
 
         Args:
             reader: The parser for a text log, or None if the file contains JSON events.
-            clock_offset: For a standalone log, the seconds by which its clock is ahead of the lighthouse's. None for a
-                file in a run directory, which is never checked for reversed line order.
+            is_standalone: False for a file in a run directory, which is never checked for reversed line order.
         """
         self.path = path
         self.reader = reader
@@ -51,27 +50,29 @@ class LogFile:
         """Time on the monotonic clock of the latest read that reached the end of the file."""
         self.replica = replica_from_filename(path) if isinstance(reader, TextLogParser) else None
         """The replica group whose text log this is, if any."""
-        self._clock_offset = clock_offset or 0.0
+        self.clock_offset = 0.0
+        """Seconds by which `parse` has found the log's clock to be ahead, and has corrected it."""
         self._latest_time = 0.0
-        self._lines = LineReader(path, is_standalone=clock_offset is not None)
+        self._lines = LineReader(path, is_standalone=is_standalone)
 
     def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
-        """Yield the new clock-corrected events, and store any error in ``read_errors``.
+        """Yield the new events, and store any error in ``read_errors``.
 
         Old routine events of a JSON log are thinned out.
         """
         try:
             for data, is_past in self._lines.read_blocks():
-                events = self.reader.read(data) if self.reader else read_events(data, is_past=is_past)
-                for event in events:
+                for event in self.parse(data, is_past=is_past):
                     self.has_events = True
                     # Version 1.2 wrote events without a time when two processes wrote to the same lighthouse log line.
                     self._latest_time = event.t or self._latest_time
-                    t = self._latest_time - self._clock_offset
-                    yield event if event.t == t else replace(event, t=t)
+                    yield event if event.t else replace(event, t=self._latest_time)
             self.read_at = time.monotonic()
         except OSError as error:
             read_errors[str(self.path)] = error.strerror or str(error)
+
+    def parse(self, block: bytes, *, is_past: bool) -> Iterator[Event]:
+        return self.reader.read(block) if self.reader else read_events(block, is_past=is_past)
 
 
 class EventSource:
@@ -81,7 +82,7 @@ class EventSource:
         self.read_errors: dict[str, str] = {}
         """Error messages from the latest read, keyed by path."""
         self.clock_offsets: Mapping[Path, float] = {}
-        """Seconds by which each skewed log's clock is ahead of the lighthouse's."""
+        """Seconds by which each skewed log's clock is ahead of the monitor's."""
         self.logs_without_events: Sequence[str] = ()
         """Files that are readable but contain no events."""
         self.missing_logs: dict[str, str] = {}
@@ -116,17 +117,16 @@ class EventSource:
         if training is not None and not final:
             logs = [log for log in logs if _is_due(log, training)]
         yield from heapq.merge(*(log.events(self.read_errors) for log in logs), key=attrgetter("t"))
-        self._validate_files()
         if final:
-            for log in self._logs:
-                if isinstance(log.reader, LighthouseLogParser):
-                    yield from log.reader.trailing_events()
+            yield from self._trailing_events()
+
+    def _trailing_events(self) -> Iterator[Event]:
+        for log in self._logs:
+            if isinstance(log.reader, LighthouseLogParser):
+                yield from log.reader.trailing_events()
 
     def _discover_files(self) -> None:
         """Update the list of log files before each read. Subclasses override this."""
-
-    def _validate_files(self) -> None:
-        """Check the content of the logs after each read. Subclasses override this."""
 
 
 def _is_due(log: LogFile, training: Collection[int]) -> bool:

@@ -1,6 +1,6 @@
-"""Strip color codes and the line prefixes that log collectors and process launchers add.
+"""Strip color codes and the line prefixes that log collectors add.
 
-Supports journalctl, kubectl, Docker, container runtimes, Grafana, SkyPilot, Ray, torchx, pdsh and mpirun.
+Supports journalctl, kubectl, Docker, container runtimes and Grafana. The parsers skip any other prefix.
 """
 
 from __future__ import annotations
@@ -9,15 +9,14 @@ import contextlib
 import functools
 import io
 import json
-import operator
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
+from launcher.common.output import ANSI_ESCAPE
 from launcher.common.timestamps import time_in
 
-#: Color codes and other terminal control sequences.
-_ANSI_ESCAPES = re.compile(rb"\x1b\[[0-?]*[ -/]*[@-~]")
+_ANSI_ESCAPES = re.compile(ANSI_ESCAPE.pattern.encode())
 _TIMESTAMP = rb"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d"
 _ZONE = rb"(?:Z|[+-]\d\d:?\d\d)"
 #: A log collector's prefix, which contains a timestamp.
@@ -29,22 +28,13 @@ _TIMESTAMP_PREFIX = re.compile(
     rb"|(?:(?P<short>[A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d(?:\.\d+)?)|(?:[A-Z][a-z]{2} )?(?P<journal>"
     + _TIMESTAMP + _ZONE + rb"?)(?P<utc> UTC)?(?: [A-Z]{3,5})?) [\w.-]+ [^\s:\[]+(?:\[\d+\])?: "
 )  # fmt: skip
-#: A process or host name in front of a line that starts with a timestamp. ``[titan]`` is part of the line itself.
-_NAME_PREFIX = re.compile(
-    rb"\n(?=[\[(\w])(?!\d{4}-\d|\[titan\]|[\w.]{0,99}(?:Error|Exception|Interrupt)\b)"
-    rb"((?:\((?:[^()\n]|\([^()\n]*\)){1,200}\)|\[[^][\n]{1,99}\](?:<\w+>)?|[\w./@:-]{1,99}(?: [\w./@-]{1,99})?)"
-    rb"[ \t:|>]{1,9})(?=\[?" + _TIMESTAMP + rb")"
-)
-#: Matches the start of a line that has no name prefix. `_line_start` extracts the bytes to match.
-_NO_NAME_PREFIX = re.compile(rb"\d{4}-\d|\[titan\]")
-_line_start = operator.itemgetter(slice(7))
-#: Number of lines at the start of a log that are checked for timestamp prefixes.
+#: Number of lines at the start of a block that are checked for timestamp prefixes.
 _DETECTION_LINES = 30
 DAY_SECONDS = 86400
 #: UTC offsets change only on a quarter-hour boundary.
 QUARTER_HOUR_SECONDS = 900
 #: The timestamp is searched for in this many bytes at the start of a line.
-TIMESTAMP_SEARCH_BYTES = 80
+TIMESTAMP_SEARCH_BYTES = 200
 #: How far timestamps may normally go backward between lines, for example when several processes share a log.
 MAX_REORDER_SECONDS = 60
 
@@ -55,9 +45,7 @@ class PrefixStripper:
     def __init__(self, modified_at: float) -> None:
         """Store the log's mtime, which supplies the year for journalctl's short timestamps."""
         self._modified_at = modified_at
-        self._has_prefixes: bool | None = None
-        self._name_patterns: set[bytes] = set()
-        """Patterns for the name prefixes seen so far. They match any digits, because numbers such as PIDs change."""
+        self._has_prefixes = False
         self._partial_line = b""
         """The start of a line that continues in the next log entry."""
         self._latest_time = 0.0
@@ -95,18 +83,10 @@ class PrefixStripper:
         return line
 
     def _strip_block(self, block: bytes) -> bytes:
-        """Remove color codes and prefixes, learning new name prefixes from the block."""
+        """Remove color codes and prefixes."""
         if b"\x1b" in block:
             block = _ANSI_ESCAPES.sub(b"", block)
-        # Checking the few distinct line starts is much faster than scanning every byte with `_NAME_PREFIX`.
-        line_starts = set(map(_line_start, io.BytesIO(block)))
-        may_have_names = not all(_NO_NAME_PREFIX.match(start) for start in line_starts)
-        if may_have_names:
-            names = set(_NAME_PREFIX.findall(b"\n" + block))
-            self._name_patterns.update(re.sub(rb"\d+", rb"\\d+", re.escape(name)) for name in names)
-        if self._name_patterns:
-            block = re.sub(rb"^(?:%s)" % b"|".join(sorted(self._name_patterns)), b"", block, flags=re.MULTILINE)
-        if self._has_prefixes is None:
+        if not self._has_prefixes:
             first = block.split(b"\n", _DETECTION_LINES)[:_DETECTION_LINES]
             self._has_prefixes = any(_TIMESTAMP_PREFIX.match(line) or line.startswith(b'{"log":') for line in first)
         if not self._has_prefixes:

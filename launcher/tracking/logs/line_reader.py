@@ -6,7 +6,6 @@ an open. If the file is replaced or truncated, as logrotate does, reading restar
 
 from __future__ import annotations
 
-import codecs
 import itertools
 import os
 import shutil
@@ -15,7 +14,7 @@ from collections.abc import Iterator
 from lzma import LZMAError
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Any
+from typing import IO
 
 from launcher.common.decompress import open_decompressed
 from launcher.common.timestamps import time_in
@@ -129,22 +128,20 @@ class LineReader:
             return os.pread(file.fileno(), self._read_size, self._offset), stat.st_size
 
     def _read_converted_lines(self) -> Iterator[bytes]:
-        """Yield plain lines if the file is compressed, UTF-16 or reversed.
+        """Yield plain lines if the file is compressed or reversed.
 
         Such a file is assumed not to grow, so it is read only once.
         """
         with self._path.open("rb") as file:
             try:
-                content: Any = open_decompressed(file)
-                if content.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # PowerShell writes UTF-16.
-                    content = codecs.EncodedFile(content, "utf-8", "utf-16", errors="replace")
-                is_encoded = content is not file
-                self._is_converted = is_encoded
+                content = open_decompressed(file)
+                is_compressed = content is not file
+                self._is_converted = is_compressed
                 head = content.read(CHUNK_BYTES) if self._is_standalone else b""
                 if is_reversed(head):
                     self._is_converted = True
-                    yield from _read_stream_reversed(head, content) if is_encoded else read_lines_reversed(file)
-                elif is_encoded:
+                    yield from _read_stream_reversed(head, content) if is_compressed else read_lines_reversed(file)
+                elif is_compressed:
                     yield from _read_stream(head, content)
             except (EOFError, LZMAError, zlib.error) as error:
                 raise OSError(0, f"decompression failed: {error}") from error

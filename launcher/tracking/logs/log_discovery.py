@@ -11,7 +11,7 @@ import errno
 import glob
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,6 +39,10 @@ class LogKind(enum.Enum):
     GROUP_TEXT = enum.auto()
     GROUP_EVENTS = enum.auto()
 
+    @property
+    def is_lighthouse(self) -> bool:
+        return self in (LogKind.LIGHTHOUSE_TEXT, LogKind.LIGHTHOUSE_EVENTS)
+
 
 class FoundLogs(NamedTuple):
     """The result of one search. A file can appear with two kinds."""
@@ -48,6 +52,10 @@ class FoundLogs(NamedTuple):
     """Why an argument matched no file."""
     may_be_torchft: bool
     """Whether any file is empty or contains torchft's output."""
+
+    @property
+    def has_event_files(self) -> bool:
+        return any(kind is LogKind.GROUP_EVENTS for _, kind in self.logs)
 
 
 class _Content(NamedTuple):
@@ -87,7 +95,7 @@ class LogFinder:
 
         self._contents = {path: _inspect(path, content) for path, content in self._contents.items()}
         may_be_torchft = any(content.may_be_torchft for content in self._contents.values())
-        return FoundLogs(self._classify(), errors, may_be_torchft)
+        return FoundLogs(self._classify(errors), errors, may_be_torchft)
 
     def _add_file(self, path: Path) -> None:
         """Add a file, unless another argument has named it by a different path."""
@@ -96,21 +104,26 @@ class LogFinder:
             self._real_paths.add(real_path)
             self._contents[path] = _Content()
 
-    def _classify(self) -> list[tuple[Path, LogKind]]:
+    def _classify(self, errors: Mapping[Path, OSError]) -> list[tuple[Path, LogKind]]:
         contents = self._contents
         lighthouses = [path for path, content in contents.items() if content.has_lighthouse_output]
         hint = self._lighthouse
-        if not lighthouses and hint is not None and hint in contents and not contents[hint].has_trainer_output:
-            lighthouses = [hint]  # It has no recognizable content yet, so trust the argument.
+        is_hint_plausible = hint in contents and (hint in lighthouses or not contents[hint].has_trainer_output)
+        if hint is not None and (is_hint_plausible or hint in errors):  # Any other lighthouse belongs to another job.
+            lighthouses = [path for path in contents if _unrotated_path(path) == _unrotated_path(hint)]
 
         logs = []
         for path in lighthouses:
             has_events = is_event_log(path) or contents[path].has_events
             logs.append((path, LogKind.LIGHTHOUSE_EVENTS if has_events else LogKind.LIGHTHOUSE_TEXT))
         for path, content in contents.items():
-            if content.has_trainer_output or path not in lighthouses:
+            if content.has_trainer_output or not (content.has_lighthouse_output or path in lighthouses):
                 logs.append((path, LogKind.GROUP_EVENTS if is_event_log(path) else LogKind.GROUP_TEXT))
         return logs
+
+
+def _unrotated_path(path: Path) -> str:
+    return os.path.abspath(path.with_name(unrotated_name(path.name)))
 
 
 def _expand(argument: Path) -> list[Path]:

@@ -1,4 +1,4 @@
-"""Parse events from the text logs of replica groups. This works for any torchft training job."""
+"""Parse events from the text logs of replica groups."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from launcher.common.events.event_types import Event
 from launcher.common.timestamps import system_timezone, time_in
-from launcher.lighthouse.group_numbers import GroupNumbering
+from launcher.tracking.logs.line_prefixes import TIMESTAMP_SEARCH_BYTES
 
 #: Lines are truncated to this length before matching.
 MAX_LINE_BYTES = 4096
@@ -24,50 +24,30 @@ EXTERNAL_PATTERNS = {
     "out_of_memory": r"(?P<text>Detected \d+ oom.kill event.*)",
     "kill_request": r"got kill request: (?P<text>.*)",
 }
-#: Patterns for logs without event files. Groups started by the launcher report the same facts as structured events.
-TRAINING_PATTERNS = {
-    "commit": r"\[(?P<name>[^\s\[\]]+)/(?P<rank>\d{1,6}) - step (?P<step>\d{1,15})\] "
-    r"should_commit=(?P<committed>True|False)",
-    "metrics": r"step: +(?P<step>\d{1,15}) +loss: +(?P<loss>-?\d+\.\d+|nan|inf) "
-    r".*\btps: (?P<tokens_per_second>\d[\d,]*)",
-    "end": r"Training completed$|\breplica \d+ \(attempt \d+\) on .* finished$",
-    "rank_failed": r"exitcode  : (?P<exit_code>-?\d{1,9}) ",
-    "exception": r"^(?P<text>[A-Za-z_][\w.]*(?:Error|Exception|Interrupt)(?:: .*)?|Fatal Python error: .*|"
-    r"Segmentation fault.*|.*Watchdog caught collective operation timeout.*)$",
-}
-#: Every line that can match a pattern contains one of these keywords. Searching for them is much faster than matching
-#: each line.
+#: Every line that can match a pattern, here or in `trainer_logs`, contains one of these keywords. Searching for them is
+#: much faster than matching each line.
 _KEYWORD_FILTER = re.compile(
     rb"error: \*\*\* |oom.kill|got kill request|should_commit=|loss: |Training completed|\(attempt \d|exitcode  :|"
-    rb"Error|Exception|Interrupt|Fatal |Segm|Watchdog caught"
+    rb"Error|Exception|Interrupt|Fatal |Segm|Watchdog caught|reconfiguring for|Manager listening"
 )
-#: The timestamp that `PrefixStripper` prepends, and the rank labels of torchrun and ``srun --label``.
-_LABEL = re.compile(r"^(?:\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-][\d:]+)? )?(?:\[\w*\d\]: ?| *\d+: )*")
-#: The timestamp is searched for in this many bytes or characters at the start of a line.
-_TIMESTAMP_SEARCH_BYTES = 80
-_TIMESTAMP_SEARCH_CHARS = 100
 
 
 class TextLogParser:
     """Extracts events from one replica group's text log with regular expressions."""
 
-    def __init__(self, replica: int | None, patterns: Mapping[str, str], names: GroupNumbering | None = None) -> None:
-        """Prepare to parse the log of one replica group.
-
-        Args:
-            replica: The replica group's number, or None if it is unknown. With `TRAINING_PATTERNS`, a commit line
-                in the log overrides it.
-            patterns: Regular expressions by event kind.
-            names: The group numbering shared with the lighthouse log's parser.
-        """
+    def __init__(self, replica: int | None, patterns: Mapping[str, str]) -> None:
+        """Prepare to parse the log of group ``replica``, with regular expressions by event kind."""
         self._replica = replica
-        self._names = names or GroupNumbering()
         self._patterns = {kind: re.compile(regex) for kind, regex in patterns.items()}
         self._latest_time = 0.0
         """Time of the latest line that has a timestamp."""
 
     def read(self, block: bytes) -> Iterator[Event]:
         """Yield the events in a block of complete lines."""
+        return (event for _, event in self.read_lines(block))
+
+    def read_lines(self, block: bytes, default_time: float = 0.0) -> Iterator[tuple[str, Event]]:
+        """Yield each event with its line. Until the log has a timestamp, events need ``default_time``."""
         # Lines before the log's first timestamp are given that timestamp.
         self._latest_time = self._latest_time or time_in(block.decode(errors="replace")) or 0.0
 
@@ -80,31 +60,28 @@ class TextLogParser:
             scanned = start
 
             line = block[start : min(end, start + MAX_LINE_BYTES)].decode(errors="replace").strip()
-            event = self._parse_line(_LABEL.sub("", line), time_in(line[:_TIMESTAMP_SEARCH_CHARS]))
+            event = self._parse_line(line, time_in(line[:TIMESTAMP_SEARCH_BYTES]) or self._latest_time or default_time)
             if event is not None and event.t:
-                yield event
+                yield line, event
         self._latest_time = self._time_before(block, scanned, len(block))
 
     def _time_before(self, block: bytes, scanned: int, end: int) -> float:
         """Return the last timestamp between two offsets, or else the latest known time."""
         while end > scanned:
             start = block.rfind(b"\n", 0, end - 1) + 1
-            if t := time_in(block[start : min(end, start + _TIMESTAMP_SEARCH_BYTES)].decode(errors="replace")):
+            if t := time_in(block[start : min(end, start + TIMESTAMP_SEARCH_BYTES)].decode(errors="replace")):
                 return t
             end = start
         return self._latest_time
 
-    def _parse_line(self, line: str, stamp: float | None) -> Event | None:
-        """Return a line's event. A replica name in the line sets the parser's group."""
+    def _parse_line(self, line: str, stamp: float) -> Event | None:
         for kind, regex in self._patterns.items():
             match = regex.search(line)
             if match is None:
                 continue
 
             captures = {name: text for name, text in match.groupdict().items() if text}
-            if name := captures.pop("name", ""):
-                self._replica = self._names.lookup(name)
-            t = time_in(captures.pop("time", ""), zone=system_timezone()) or stamp or self._latest_time
+            t = time_in(captures.pop("time", ""), zone=system_timezone()) or stamp
             # A whole-second timestamp must not sort before an earlier line from the same second.
             if t == int(self._latest_time):
                 t = self._latest_time
@@ -116,7 +93,7 @@ class TextLogParser:
 def _convert_field(name: str, text: str) -> Any:
     if name == "committed":
         return text == "True"
-    if name in ("rank", "step", "exit_code"):
+    if name in ("rank", "step", "exit_code", "quorum_id"):
         return int(text)
     if name in ("loss", "tokens_per_second"):
         return float(text.replace(",", ""))

@@ -28,6 +28,10 @@ class TrainingProgress:
     """The latest step and loss of each validation set."""
     step_times: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=10 * MIN_SPEED_SAMPLES))
     """Completion time and number of each recent step."""
+    local_steps: dict[int, int] = field(default_factory=dict)
+    """The latest local step of each group whose standalone log shows LocalSGD or DiLoCo."""
+    local_step_at: float = 0.0
+    """When a standalone log last showed a step without a commit."""
 
     def record_step(self, t: float, step: int) -> None:
         if self.step_times:

@@ -44,6 +44,8 @@ class RunState:
     manifest: Manifest = PLACEHOLDER_MANIFEST
     from_standalone_logs: bool = False
     """Whether the events come from individual log files, in which case some logs may be missing."""
+    job_begun_at: float = 0.0
+    """When the job began, if standalone logs also contain an earlier one."""
 
     # Membership:
     groups: dict[int, GroupStatus] = field(default_factory=dict)
@@ -120,9 +122,14 @@ class RunState:
         return [replica for replica, group in self.groups.items() if group.state in active_states]
 
     @property
+    def has_local_steps(self) -> bool:
+        """Whether the groups take several steps between two syncs, as with LocalSGD and DiLoCo."""
+        return self.manifest.sync_every > 1 or bool(self.progress.local_steps)
+
+    @property
     def step_unit(self) -> str:
         """What ``step`` counts."""
-        return "sync" if self.manifest.sync_every > 1 else "step"
+        return "sync" if self.has_local_steps else "step"
 
     def to_training_step(self, step: int) -> int:
         """Convert a step that may count syncs to completed training steps.
@@ -181,6 +188,8 @@ class RunState:
     def progress_label(self) -> str:
         if not self.step and self.manifest.initial_step:
             return f"step {self.manifest.initial_step} of an earlier run"
+        if self.progress.local_steps:
+            return f"step {max(self.progress.local_steps.values())}, sync {self.step}"
         end = f" of {self.last_step}" if self.last_step else ""
         return f"{self.step_unit} {self.step}{end}"
 
@@ -203,6 +212,10 @@ class RunState:
             return False
         if self.finished:
             return True
+        # Stock groups count their steps separately. One that is lost, or whose log was not given, never logs its end.
+        may_still_log = any(group.reports_commits and group.state in IN_QUORUM for group in groups)
+        if self.from_standalone_logs and may_still_log:
+            return False
         return any(group.state is GroupState.DONE and not group.latest_attempt.has_left for group in groups)
 
     @property
@@ -245,6 +258,8 @@ class RunState:
         """Split the run's wall time into useful and lost time, if known."""
         if self.finished:
             now = max(group.since for group in self.groups.values())
+        if self.progress.local_steps:  # The local steps since the last sync are not lost.
+            now -= max(0.0, self.progress.local_step_at - (self.goodput.last_commit or 0.0))
         return self.goodput.split(now, self.interval_context)
 
     def unresolved_incident(self, replica: int | None) -> Incident | None:

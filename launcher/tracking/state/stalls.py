@@ -14,13 +14,16 @@ from launcher.tracking.state.run_state import RunState
 #: Training counts as stalled once no group has committed for both this many seconds and this many typical step times.
 STALL_TIMEOUT_SECONDS = 60.0
 STALL_TIMEOUT_STEPS = 10.0
+#: Standalone logs may show only the syncs of LocalSGD or DiLoCo, so a long step counts as stalled sooner: after this
+#: many step times plus the hang timeout.
+STANDALONE_TIMEOUT_STEPS = 2.0
 #: States in which a group is expected to commit steps.
 _STEPPING = (GroupState.TRAINING, GroupState.STALLED)
 
 
 def last_commit_time(state: RunState) -> float | None:
-    times = [state.goodput.last_commit, *(group.latest_attempt.last_commit for group in state.groups.values())]
-    return max(filter(None, times), default=None)
+    times = [group.latest_attempt.last_commit for group in state.groups.values()]
+    return max(filter(None, [state.goodput.last_commit, state.progress.local_step_at, *times]), default=None)
 
 
 def stall_timeout(state: RunState, groups: Sequence[GroupStatus]) -> float:
@@ -30,13 +33,26 @@ def stall_timeout(state: RunState, groups: Sequence[GroupStatus]) -> float:
     """
     has_trained = any(group.step_durations and group.latest_attempt.has_trained for group in groups)
     minimum = STALL_TIMEOUT_SECONDS if has_trained and state.manifest.uses_torchft else HANG_TIMEOUT_SECONDS
-    return max([minimum, *(STALL_TIMEOUT_STEPS * group.step_seconds for group in groups)])
+    step_seconds = max((group.step_seconds for group in groups), default=0.0)
+    timeout = STALL_TIMEOUT_STEPS * step_seconds
+    if state.from_standalone_logs:
+        step_seconds = step_seconds or _first_step_seconds(groups)
+        limit = STANDALONE_TIMEOUT_STEPS * step_seconds + HANG_TIMEOUT_SECONDS
+        timeout = min(STALL_TIMEOUT_STEPS * step_seconds, limit)
+    return max(minimum, timeout)
+
+
+def _first_step_seconds(groups: Sequence[GroupStatus]) -> float:
+    """Return the time from the start of groups to their only commit, or 0 if it is unknown."""
+    attempts = [group.latest_attempt for group in groups]
+    seconds = [attempt.last_commit - attempt.ready_at for attempt in attempts if attempt.last_commit]
+    return max(0.0, min(seconds, default=0.0))
 
 
 def shows_every_step(state: RunState, groups: Sequence[GroupStatus]) -> bool:
     """Return True if silence means that ``groups`` do not train. A lighthouse may be silent while all is well."""
     has_commit_lines = not state.from_standalone_logs or any(group.reports_commits for group in groups)
-    return has_commit_lines or state.quorum.is_per_step
+    return has_commit_lines or state.quorum.is_per_step or bool(state.progress.local_step_at)
 
 
 def is_stalled(state: RunState, now: float) -> bool:

@@ -11,7 +11,14 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple, get_args, get_type_hints
 
 from launcher.common.events.event_types import Event, FencedEvent, LaunchEvent
-from launcher.tracking.state.event_handlers import attempt_lifecycle, commits, quorum_changes, run_changes, training
+from launcher.tracking.state.event_handlers import (
+    attempt_lifecycle,
+    commits,
+    quorum_changes,
+    run_changes,
+    standalone_jobs,
+    training,
+)
 from launcher.tracking.state.event_handlers.timeline_updates import update_timeline
 from launcher.tracking.state.group_state import GroupStatus
 from launcher.tracking.state.incidents import evidence_from_event
@@ -91,6 +98,11 @@ GROUP_HANDLERS = _by_event_type(
     training.on_gpu_sample,
     training.on_xid,
 )
+#: The handlers for the text logs of a job without launchers.
+STANDALONE_HANDLERS = {
+    **GROUP_HANDLERS,
+    **_by_event_type(standalone_jobs.on_start, standalone_jobs.on_crash, standalone_jobs.on_logged_step),
+}
 
 
 class MonitorNotice(NamedTuple):
@@ -126,7 +138,11 @@ def _apply_to_group(state: RunState, group: GroupStatus, event: Event) -> str | 
     if evidence := evidence_from_event(event):
         state.attribute_evidence(group, evidence, is_outdated=is_outdated)
 
-    handler = GROUP_HANDLERS.get(type(event))
+    handlers = GROUP_HANDLERS
+    if state.from_standalone_logs and not group.attempt:
+        handlers = STANDALONE_HANDLERS
+        is_outdated |= standalone_jobs.is_misleading(state, group, event)
+    handler = handlers.get(type(event))
     if handler is None or (is_outdated and not isinstance(event, FencedEvent)):
         return None
     return handler(state, group, event)

@@ -97,7 +97,8 @@ def on_quorum_steps(state: RunState, event: StepsEvent | NewestEvent) -> str:
     If a trainer requests a quorum at every step, each request means that it just committed the previous step. The
     launcher's groups report their commits directly.
     """
-    if not (state.from_standalone_logs and event.just_committed):
+    is_from_earlier_job = event.t < state.job_begun_at
+    if is_from_earlier_job or not (state.from_standalone_logs and event.just_committed):
         return ""
 
     messages = []
@@ -183,8 +184,8 @@ def _advance_run(state: RunState, t: float, reached_step: int) -> None:
         state.repeated_error = ("", 0)
     state.progress.record_step(t, state.step)
     if state.goodput.is_next_step(reached_step):
-        if state.from_standalone_logs:  # These logs may contain no launch.
-            state.goodput.launched_at = min(state.goodput.launched_at, state.first_event or t)
+        if state.from_standalone_logs:  # These logs may contain no launch, and an idle lighthouse is none.
+            state.goodput.launched_at = min(state.goodput.launched_at, state.quorum.since or t, t)
         fraction = state.batch_schedule.mean_fraction(state.goodput.latest_step, reached_step)
         state.goodput.record_step(t, reached_step, state.interval_context, fraction)
 
@@ -198,7 +199,7 @@ def _record_commit_interval(state: RunState, group: GroupStatus, previous_commit
     failed_commits = len(attempt.failed_commit_times) if group.reports_commits else None
     attempt.commit_intervals.append(CommitInterval(start, t, failed_commits))
 
-    if state.manifest.sync_every == 1:
+    if not state.has_local_steps:
         group.step_durations.append(t - previous_commit)
     for incident in state.recent_incidents:
         incident.update_survivor_cost(group.replica, attempt.commit_intervals)
@@ -247,7 +248,7 @@ def close_recovered_incidents(state: RunState, group: GroupStatus, t: float) -> 
     if incident is not None:
         returned_at = incident.rejoined_at
         if returned_at is None and not state.quorum.members:  # Lighthouse events are unavailable.
-            returned_at = incident.started_at
+            returned_at = incident.started_at or (incident.ended_at if state.from_standalone_logs else None)
         if returned_at is not None and t >= returned_at:
             messages.append(_record_recovery(state, group, incident, t))
     return "; ".join(messages)

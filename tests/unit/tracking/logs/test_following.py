@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-from concurrent.futures import Future
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from launcher.run.directory import Outputs
 from launcher.tracking.logs import standalone_logs
 from launcher.tracking.watcher import Watcher
 from tests.support.fake_sleep import replace_sleep
+from tests.support.log_replay import simulate_clock
 from tests.support.standalone_logs import GROUP_LOGS, LIGHTHOUSE_LOG, status_from_logs
 from tests.support.stock_logs import append, commit_line, lighthouse_line, quorum_line, trainer_line
 from tests.support.waiting import eventually
@@ -64,15 +64,8 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
-    def call_now(function, seconds: float) -> Future:
-        future: Future = Future()
-        future.set_result(function())
-        return future
-
     job = Job(tmp_path)
-    monkeypatch.setattr(time, "time", lambda: job.now)
-    monkeypatch.setattr(standalone_logs, "SEARCH_INTERVAL_SECONDS", 0.0)
-    monkeypatch.setattr(standalone_logs, "call_with_timeout", call_now)
+    simulate_clock(monkeypatch, lambda: job.now)
     return job
 
 
@@ -148,10 +141,12 @@ def test_wait_for_min_replicas_is_no_alarm_while_the_groups_start(job: Job) -> N
     assert "--min_replicas" in job.findings["quorum_stalled"]
 
 
-def test_timestamps_in_the_future_are_reported(job: Job) -> None:
-    append(job.lighthouse, quorum_line(job.now + 7201, 1, dict.fromkeys(BOTH, 0)))
+def test_job_whose_timestamps_are_in_the_future_is_reported_when_it_stops(job: Job) -> None:
+    append(job.lighthouse, *(quorum_line(job.now + 7000 + n, 1, dict.fromkeys(BOTH, n)) for n in range(10)))
     job.follow(job.lighthouse)
-    assert "2 h 00 min in the future" in job.findings["clock_differs"]
+    assert "1 h 57 min ahead" in job.findings["clock_differs"]
+    job.wait(70)
+    assert "quorum_stalled" in job.findings
 
 
 def test_missing_log_does_not_delay_the_others(job: Job) -> None:
@@ -246,6 +241,44 @@ def test_pipe_is_rejected_with_the_advice_to_use_tee(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(UsageError, match="tee FILE"):
         follow_logs_in_terminal(tmp_path / "pipe", [], Outputs(tmp_path), print)
+
+
+def test_excerpt_with_an_advancing_quorum_but_no_successful_commit_is_not_starting(job: Job) -> None:
+    append(
+        job.lighthouse,
+        quorum_line(job.now - 235, 2, {"ft_0:a": 20, "ft_1:b": 20}),
+        quorum_line(job.now - 165, 3, {"ft_0:a": 21}),
+        quorum_line(job.now, 4, {"ft_0:a": 142, "ft_1:c": 0}),
+    )
+    append(job.log_of("ft_0:a"), trainer_line(job.now - 174, "[ft_0:a/0 - step 21] should_commit=False"))
+    status = status_from_logs(job.lighthouse, job.logs)
+    assert (status["verdict"], status["step"]) == ("degraded", 142)
+
+
+def test_traceback_without_torchrun_or_a_timestamp_is_shown(job: Job) -> None:
+    append(job.lighthouse, lighthouse_line(job.now - 30, "Lighthouse listening on: http://login:29510"))
+    append(job.logs / "train.log", "Traceback (most recent call last):\nModuleNotFoundError: No module named 'x'\n")
+    os.utime(job.logs / "train.log", (job.now, job.now))
+    job.follow(job.lighthouse, job.logs)
+    assert job.findings["ended_early"].endswith("No module named 'x'")
+
+
+def test_group_that_starts_over_while_the_job_trains_is_no_new_job(job: Job) -> None:
+    job.follow(job.lighthouse, job.logs)
+    job.train(20, 1, "ft_0:a")
+    job.step = 0
+    job.train(3, 2, "ft_0:b")
+    assert (job.count("STARTED OVER"), job.count("a new job")) == (1, 0)
+
+
+def test_other_lighthouse_log_in_the_folder_is_ignored(job: Job) -> None:
+    append(job.logs / "old-lighthouse.log", quorum_line(job.now - 900, 1, {"ft_5:old": 0}))
+    append(job.logs / "old_5.out", commit_line(job.now - 899, "ft_5:old", 0))
+    append(job.logs / "old_5.out", trainer_line(job.now - 898, "Training completed"))
+    job.follow(job.lighthouse, job.logs)
+    assert not job.watcher.state.groups
+    job.train(5, 1, *BOTH)
+    assert list(job.watcher.state.groups) == [0, 1]
 
 
 # -- With --once -----------------------------------------------------------------------------

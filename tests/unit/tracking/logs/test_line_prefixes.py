@@ -59,26 +59,6 @@ def test_log_line_without_timestamp_inherits_log_collector_timestamp_with_inferr
     )
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "(worker1, rank=1, pid=2345, ip=10.0.0.1) ",  # SkyPilot
-        "(TrainWorker(rank=3) pid=2345) ",  # Ray
-        "train_ddp/1 ",  # torchx
-        "gpu-17.cluster: ",  # pdsh, clush
-        "[1,1]<stderr>: ",  # mpirun
-        "trainer-0 pytorch ",  # stern
-        "job/r0.log:",  # grep
-    ],
-)
-def test_process_name_prefix_is_stripped_from_exception_line(name: str) -> None:
-    strip = PrefixStripper(NOW)
-    log = [b"2026-05-18 16:04:20,500 - INFO - a", b"[2026-05-18 16:04:20,501] b", b"RuntimeError: CUDA error"]
-    assert strip(b"".join(name.encode() + line + b"\n" for line in log)).splitlines() == log
-    later = name.replace("2345", "99").encode()  # The process restarted with a new PID.
-    assert strip(later + log[2]) == log[2]
-
-
 def test_word_before_timestamp_is_not_stripped_as_log_collector_prefix() -> None:
     log = b"TimeoutError: 2026-05-18 16:04:20 is over\n[titan] 2026-05-18 16:04:20,500 - root - INFO - step: 1\n"
     assert PrefixStripper(NOW)(log) == log

@@ -1,4 +1,4 @@
-"""Tests of reading compressed, reversed and UTF-16 logs."""
+"""Tests of reading compressed, reversed and damaged logs."""
 
 from __future__ import annotations
 
@@ -47,13 +47,12 @@ def to_docker_json(log: str) -> bytes:
 LOG_FORMATS: dict[str, Callable[[str], bytes]] = {
     "newest line first": lambda log: "\n".join(reversed(log.splitlines())).encode(),
     "that, packed": lambda log: gzip.compress("\n".join(reversed(log.splitlines())).encode()),
-    "PowerShell": lambda log: log.replace("\n", "\r\n").encode("utf-16"),
     "Docker": to_docker_json,
 }
 
 
 @pytest.mark.parametrize("kind", LOG_FORMATS)
-def test_log_in_reverse_order_or_utf16_or_docker_json_gives_same_status_as_plain_log(
+def test_log_in_reverse_order_or_docker_json_gives_same_status_as_plain_log(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = tmp_path / "lighthouse.log"
@@ -86,18 +85,25 @@ def test_reversed_log_is_read_in_chronological_order_with_bounded_memory(
 
 
 @pytest.mark.parametrize("is_standalone", [False, True])
-@pytest.mark.parametrize("encode", [lambda text: gzip.compress(text.encode()), lambda text: text.encode("utf-16")])
 @pytest.mark.parametrize("text", ["first\nlast", "first\nlast\n", "only"])
-def test_last_line_of_compressed_or_utf16_log_is_read_even_without_trailing_newline(
-    text: str, encode: Callable[[str], bytes], is_standalone: bool, tmp_path: Path
+def test_last_line_of_compressed_log_is_read_even_without_trailing_newline(
+    text: str, is_standalone: bool, tmp_path: Path
 ) -> None:
     path = tmp_path / "a.log"
-    path.write_bytes(encode(text))
+    path.write_bytes(gzip.compress(text.encode()))
     blocks = line_reader.LineReader(path, is_standalone=is_standalone).read_blocks()
     assert b"".join(lines for lines, _ in blocks).decode() == text.removesuffix("\n") + "\n"
 
 
-def test_invalid_utf16_in_log_is_read_as_replacement_character(tmp_path: Path) -> None:
-    path = tmp_path / "a.log"
-    path.write_bytes("a\udc00\nb\n".encode("utf-16", "surrogatepass"))
-    assert b"".join(lines for lines, _ in line_reader.LineReader(path).read_blocks()).decode() == "a\ufffd\nb\n"
+def test_damaged_bytes_do_not_change_the_status(reference_status: dict[str, Any], tmp_path: Path) -> None:
+    copies = [tmp_path / path.name for path in (LIGHTHOUSE_LOG, *GROUP_LOGS)]
+    for copy in copies:
+        copy.write_bytes((LIGHTHOUSE_LOG.parent / copy.name).read_bytes().replace(b"INFO", b"IN\xff\xc3\0"))
+    assert status_from_logs(*copies) == reference_status
+
+
+def test_utf16_log_is_reported_as_unreadable(tmp_path: Path) -> None:
+    copy = tmp_path / "lighthouse.log"
+    copy.write_bytes(LIGHTHOUSE_LOG.read_text().encode("utf-16"))
+    (finding,) = status_from_logs(copy)["findings"]
+    assert finding["message"] == f"cannot read {copy} (the file contains no torchft output in UTF-8)"

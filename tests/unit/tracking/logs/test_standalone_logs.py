@@ -66,9 +66,6 @@ def test_clock_offset_between_logs_is_reported_and_corrected(
         entry["cause"] for entry in reference_status["incidents"]
     ]
 
-    without_lighthouse = status_from_logs(None, GROUP_LOGS[0], *copies[1:])
-    assert [entry["kind"] for entry in without_lighthouse["findings"]] == ["clock_differs", "losses_unknown"]
-
 
 def test_log_without_events_produces_log_silent_warning(tmp_path: Path) -> None:
     empty = tmp_path / "empty.log"

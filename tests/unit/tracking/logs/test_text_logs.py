@@ -9,7 +9,8 @@ import pytest
 
 from launcher.common.events import Event
 from launcher.common.protocol.exit_causes import Cause
-from launcher.tracking.logs.text_logs import EXTERNAL_PATTERNS, TRAINING_PATTERNS, TextLogParser
+from launcher.tracking.logs.text_logs import TextLogParser
+from launcher.tracking.logs.trainer_logs import TRAINER_PATTERNS
 from launcher.tracking.state.incidents import evidence_from_event
 
 STAMP = "[titan] 2026-11-20 14:31:46,890 - torchft.manager - INFO - "
@@ -60,6 +61,8 @@ LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
         {"step": 36, "loss": 6.04175, "tokens_per_second": 1609.0},
         None,
     ),
+    ("validate step: 20  loss:  4.1000  memory: 1GiB  tps: 19,000", "validation", {"step": 20, "loss": 4.1}, None),
+    ("step:  6  loss:  2.50000  z-loss: 0.001  aux_loss: 0.02  tps: 15", "metrics", {"loss": 2.5}, None),
     ("[titan] 2026-11-20 14:31:46,910 - root - INFO - Training completed", "end", {}, None),
     ("  exitcode  : -9 (pid: 7144)  (SIGKILL)", "rank_failed", {"exit_code": -9}, Cause.CRASH),
     ("RuntimeError: Connection reset", "exception", {}, Cause.CRASH),
@@ -69,7 +72,7 @@ LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
 
 
 def parse_log(text: str) -> list[Event]:
-    return list(TextLogParser(3, EXTERNAL_PATTERNS | TRAINING_PATTERNS).read(text.encode()))
+    return list(TextLogParser(3, TRAINER_PATTERNS).read(text.encode()))
 
 
 def test_slurm_daemon_timestamp_is_parsed_independently_of_tz_variable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,7 +84,22 @@ def test_slurm_daemon_timestamp_is_parsed_independently_of_tz_variable(monkeypat
     assert len(times) == 1
 
 
-@pytest.mark.parametrize("label", ["", "[rank3]:", "3: ", " 3: [default3]:[rank3]: "])
+LABELS = [
+    "",
+    "[rank3]:",
+    "3: ",
+    " 3: [default3]:[rank3]: ",
+    "(worker1, rank=1, pid=2345, ip=10.0.0.1) ",  # SkyPilot
+    "(TrainWorker(rank=3) pid=2345) ",  # Ray
+    "train_ddp/1 ",  # torchx
+    "gpu-17.cluster: ",  # pdsh, clush
+    "[1,1]<stderr>: ",  # mpirun
+    "trainer-0 pytorch ",  # stern
+    "job/r0.log:",  # grep
+]
+
+
+@pytest.mark.parametrize("label", LABELS)
 @pytest.mark.parametrize(("line", "kind", "fields", "cause"), LINES)
 def test_each_known_log_line_is_parsed_into_its_event(
     line: str, kind: str, fields: dict[str, Any], cause: Cause | None, label: str
@@ -99,7 +117,9 @@ def test_each_known_log_line_is_parsed_into_its_event(
         "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 ***",  # The launcher itself cancels steps.
         "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 DUE TO TASK FAILURE ***",
         "    raise RuntimeError(text)",
+        "[rank0]:    raise StopError",
         f"{STAMP}an Error is spoken of",
+        f"{STAMP}retrying after ConnectionError: refused",
         "x" * 100_000 + " Error",
         "exitcode  : " + "9" * 5000 + " (pid: 1)",
     ],
