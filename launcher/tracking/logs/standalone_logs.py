@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 
@@ -117,7 +118,7 @@ class _TrainerLog(LogFile):
                 self.has_events = True
                 self.clock_offset = offset
                 fields = {**event.fields, "replica_id": writer.replica_id}
-                yield Event(t=event.t - offset, kind=event.kind, replica=self._job.group_number(writer), fields=fields)
+                yield replace(event, t=event.t - offset, replica=self._job.group_number(writer), fields=fields)
             else:
                 self.foreign_events.append((instance, event))
 

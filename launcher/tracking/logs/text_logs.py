@@ -28,7 +28,8 @@ EXTERNAL_PATTERNS = {
 #: much faster than matching each line.
 _KEYWORD_FILTER = re.compile(
     rb"error: \*\*\* |oom.kill|got kill request|should_commit=|loss: |Training completed|\(attempt \d|exitcode  :|"
-    rb"Error|Exception|Interrupt|Fatal |Segm|Watchdog caught|reconfiguring for|Manager listening"
+    rb"Error|Exception|Interrupt|Fatal |Segm|Watchdog caught|reconfiguring for"
+    rb"|Manager listening|Starting job: "
 )
 
 

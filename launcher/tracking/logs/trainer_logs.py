@@ -1,6 +1,6 @@
 """Parse the output of a torchft trainer that the kit did not start, and attribute each line to its writer.
 
-Only the lines of torchft's manager name a replica group. Any other line belongs to the latest manager line with the
+Only the lines of torchft's manager name a replica group. Any other line has the writer of the latest such line with the
 same label, which is the first word, such as ``[rank3]`` or torchx's ``replica_1/0``.
 """
 
@@ -26,13 +26,16 @@ from launcher.tracking.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser
 _MANAGER = r"\[(?P<replica_id>[^\s\[\]]+)/(?P<rank>\d{1,6}) - step (?P<step>\d{1,15})\] "
 #: All but the last stage of a pipeline log a negative placeholder, which is not captured.
 _STEP_AND_LOSS = r"step: +(?P<step>\d{1,15}) +loss: +(?:(?P<loss>\d+\.\d+|nan|inf)|-\d+\.\d+) "
+#: Each rank of torchtitan logs its start to stdout, whereas only the first rank's manager logs its own, to stderr.
+_RANK_START = "rank_start"
 #: Patterns by event kind. The first one that matches a line applies.
 TRAINER_PATTERNS = {
     "commit": _MANAGER + r"should_commit=(?P<committed>True|False)",
     "validation": r"validate " + _STEP_AND_LOSS,
     "metrics": _STEP_AND_LOSS + r".*\btps: (?P<tokens_per_second>\d[\d,]*)",
     "quorum": _MANAGER + r"reconfiguring for quorum_id=(?P<quorum_id>\d{1,15})",
-    "start": r"torchft::manager\] - (?:\[Replica (?P<name>[^\s\]]*)\] )?Manager listening on",
+    "start": r"torchft::manager\] - (?:\[Replica (?P<replica_id>[^\s\]]*)\] )?Manager listening on",
+    _RANK_START: r" - Starting job: ",
     **EXTERNAL_PATTERNS,
     "end": r"Training completed$|\breplica \d+ \(attempt \d+\) on .* finished$",
     "rank_failed": r"exitcode  : (?P<exit_code>-?\d{1,9}) ",
@@ -106,8 +109,8 @@ class TrainerLogParser:
         for line, event in self._parser.read_lines(block, default_time=modified_at):
             instance = self._find_writer(line, event)
             instance.latest_time = max(instance.latest_time, event.t)
-            if isinstance(event, RankFailedEvent) and events and isinstance(events[-1][1], RankFailedEvent):
-                del events[-1]  # torchrun lists the root cause last, after the ranks that it terminated.
+            while events and _is_consequence(events[-1][1], event):
+                del events[-1]
             events += [(instance, converted) for converted in _convert(instance, event)]
         return events
 
@@ -119,24 +122,33 @@ class TrainerLogParser:
         instance = self._by_label.get(label, self.latest)
 
         if isinstance(event, StartEvent):
-            number = parse_group_number(event.get("name", ""))
+            number = parse_group_number(event.replica_id)
             instance = Instance(self._number if number is None else number, event.t)
-            self._forget_labels(instance.number)
-        elif replica_id := event.get("replica_id"):
-            is_other_group = instance.number is not None and parse_group_number(replica_id) != instance.number
-            if instance.replica_id != replica_id and (instance.replica_id or is_other_group):
-                instance = self.latest if self.latest.replica_id == replica_id else Instance(self._number)
-            instance.replica_id = replica_id
+        elif event.kind == _RANK_START:
+            number = parse_group_number(instance.replica_id) if instance.replica_id else instance.number
+            is_same_start = not self.latest.replica_id and self.latest.number == number
+            instance = self.latest if is_same_start else Instance(number, event.t)
+        elif isinstance(event, CommitEvent | QuorumEvent):
+            instance = self._name(instance, event.replica_id)
         else:
             return instance
         self._by_label[label] = self.latest = instance
         return instance
 
-    def _forget_labels(self, number: int | None) -> None:
-        """Forget the labels of a restarted group's ranks. Only its first rank logs the start."""
-        for label, instance in list(self._by_label.items()):
-            if instance.replica_id and parse_group_number(instance.replica_id) == number:
-                del self._by_label[label]
+    def _name(self, instance: Instance, replica_id: str) -> Instance:
+        """Give an instance its replica ID, and return the instance with that ID. All ranks of a group share one."""
+        may_be_same_group = instance.number in (None, self._number, parse_group_number(replica_id))
+        if not instance.replica_id and may_be_same_group:
+            instance.replica_id = replica_id
+        for candidate in self.latest, instance:
+            if candidate.replica_id == replica_id:
+                return candidate
+        return Instance(self._number, replica_id=replica_id)
+
+
+def _is_consequence(earlier: Event, event: Event) -> bool:
+    """Return True if torchrun listed a later failure before this one. It lists the root cause last."""
+    return isinstance(earlier, RankFailedEvent) and isinstance(event, RankFailedEvent) and earlier.t >= event.t
 
 
 def _convert(instance: Instance, event: Event) -> Iterator[Event]:
@@ -149,7 +161,7 @@ def _convert(instance: Instance, event: Event) -> Iterator[Event]:
         yield from _convert_loss(instance, event)
     elif isinstance(event, RankFailedEvent):  # The other ranks may have logged since the time that torchrun reports.
         yield RankFailedEvent(t=instance.latest_time, exit_code=event.exit_code)
-    else:
+    elif event.kind != _RANK_START:
         yield event
 
 
@@ -162,7 +174,7 @@ def _convert_loss(instance: Instance, event: MetricsEvent | ValidationEvent) -> 
         elif not instance.has_committed:
             yield ProgressEvent(t=event.t)
 
-    if event.get("loss") is None or instance.latest_loss == (event.kind, event.step):
+    if event.loss is None or instance.latest_loss == (event.kind, event.step):
         return
     instance.latest_loss = event.kind, event.step
     if isinstance(event, ValidationEvent):

@@ -11,6 +11,7 @@ from launcher.common.events.event_types import (
     CommitEvent,
     Event,
     ExceptionEvent,
+    GroupEvent,
     MembershipEvent,
     MetricsEvent,
     ProgressEvent,
@@ -40,7 +41,7 @@ def begins_new_job(state: RunState, event: Event) -> bool:
         is_new = not state.quorum.has_events
         is_at_step_zero = event.step == 0
     else:
-        is_crash = isinstance(event, ExceptionEvent | RankFailedEvent) and not event.get("replica_id")
+        is_crash = isinstance(event, ExceptionEvent | RankFailedEvent) and not event.replica_id
         is_new = isinstance(event, StartEvent) or (is_crash and event.t - state.last_event > STALL_TIMEOUT_SECONDS)
         is_at_step_zero = False
     if not is_new or any(group.attempt for group in state.groups.values()):
@@ -59,13 +60,13 @@ def is_misleading(state: RunState, group: GroupStatus, event: Event) -> bool:
     if not isinstance(event, MetricsEvent | ProgressEvent | ValidationEvent):
         return False
     has_newer_start = group.since < group.latest_attempt.ready_at < math.inf
-    may_lack_manager_lines = not event.get("replica_id") and group.state in IN_QUORUM and not has_newer_start
+    may_lack_manager_lines = not event.replica_id and group.state in IN_QUORUM and not has_newer_start
     return not may_lack_manager_lines and _is_from_outsider(state, group, event)
 
 
-def _is_from_outsider(state: RunState, group: GroupStatus, event: Event) -> bool:
+def _is_from_outsider(state: RunState, group: GroupStatus, event: GroupEvent) -> bool:
     """Return True if a quorum is training without the event's writer."""
-    if state.quorum.members.get(group.replica) == event.get("replica_id"):
+    if state.quorum.members.get(group.replica) == event.replica_id:
         return False
     is_quorum_alive = any(state.group(replica).state in IN_QUORUM for replica in state.quorum.members)
     return is_quorum_alive and not is_stalled(state, event.t)
@@ -75,7 +76,7 @@ def on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | No
     """Record that a manager of the group started, which implies the loss of any earlier one."""
     group.latest_attempt.ready_at = event.t
     is_late = event.t < group.since + RANK_START_SPREAD_SECONDS
-    is_member = state.quorum.members.get(group.replica) == event.get("replica_id")
+    is_member = state.quorum.members.get(group.replica) == event.replica_id
     may_be_other_job = group.state in IN_QUORUM and _is_from_outsider(state, group, event)
     if is_late or is_member or may_be_other_job:
         return None
@@ -90,19 +91,20 @@ def on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | No
 
 
 def on_crash(state: RunState, group: GroupStatus, event: ExceptionEvent | RankFailedEvent) -> str | None:
-    """Mark the group LOST. Once a group trains, torchft also logs the exceptions that it survives."""
-    may_survive = isinstance(event, ExceptionEvent) and group.state in IN_QUORUM
+    """Mark the group LOST. A process that has joined a quorum also logs exceptions that it survives."""
+    may_survive = isinstance(event, ExceptionEvent) and bool(event.replica_id or group.state in IN_QUORUM)
     exited_at = event.t + EXIT_TIME_RESOLUTION_SECONDS
     if may_survive or group.state in (GroupState.LOST, GroupState.DONE) or exited_at < group.since:
         return None
-    if earlier := state.unresolved_incident(group.replica):  # The restart failed, possibly for another reason.
+    earlier = state.unresolved_incident(group.replica)
+    if earlier is not None and earlier.started_at:  # The restart failed, possibly for another reason.
         earlier.evidence = []
         earlier.started_at = None
     incident = state.record_group_loss(group, event.t)
     incident.ended_at = incident.ended_at or exited_at
     group.set_state(GroupState.LOST, exited_at)
     state.clear_quorum_if_all_lost(exited_at)
-    return f"{group.name} crashed: {incident.evidence[0].text}"
+    return f"{group.name} exited: {incident.why}"
 
 
 def on_logged_step(state: RunState, group: GroupStatus, event: ProgressEvent) -> str | None:

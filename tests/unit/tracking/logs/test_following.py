@@ -145,7 +145,7 @@ def test_job_whose_timestamps_are_in_the_future_is_reported_when_it_stops(job: J
     append(job.lighthouse, *(quorum_line(job.now + 7000 + n, 1, dict.fromkeys(BOTH, n)) for n in range(10)))
     job.follow(job.lighthouse)
     assert "1 h 57 min ahead" in job.findings["clock_differs"]
-    job.wait(70)
+    job.wait(310)
     assert "quorum_stalled" in job.findings
 
 
@@ -261,6 +261,18 @@ def test_traceback_without_torchrun_or_a_timestamp_is_shown(job: Job) -> None:
     os.utime(job.logs / "train.log", (job.now, job.now))
     job.follow(job.lighthouse, job.logs)
     assert job.findings["ended_early"].endswith("No module named 'x'")
+
+
+def test_group_that_crashes_while_it_heals_is_lost_again(job: Job) -> None:
+    job.follow(job.lighthouse, job.logs)
+    job.train(5, 1, *BOTH)
+    job.train(5, 2, "ft_0:a")
+    append(job.lighthouse, quorum_line(job.now, 3, {"ft_0:a": job.step, "ft_1:c": 0}))
+    append(job.log_of("ft_1:c"), trainer_line(job.now, "[ft_1:c/0 - step 0] reconfiguring for quorum_id=3"))
+    job.wait(2)
+    append(job.log_of("ft_1:c"), trainer_line(job.now, "healing"), "  exitcode  : -9 (pid: 7144)\n")
+    job.wait(2)
+    assert job.notices[-1] == "replica 1 exited: process crash: a rank exited with code -9"
 
 
 def test_group_that_starts_over_while_the_job_trains_is_no_new_job(job: Job) -> None:

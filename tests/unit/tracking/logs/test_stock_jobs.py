@@ -182,6 +182,13 @@ def test_crash_before_the_first_quorum_is_shown_with_its_error(replay, layout: s
     assert print_status(Watcher.for_log_files(monitor.folder / LIGHTHOUSE, [monitor.folder / "logs"]), echo=print) == 3
 
 
+def test_second_crash_is_shown_with_its_own_error(replay) -> None:
+    first = load_job("no-tokenizer", job_id=52, start=START - 60)
+    second = [line._replace(text=line.text.replace("'missing'", "'typo'")) for line in load_job("no-tokenizer")]
+    monitor = replay(first + without_lighthouse(second)).run_until(START + 30)
+    assert "'typo' does not exist" in monitor.findings["ended_early"]
+
+
 def test_job_that_is_submitted_again_after_a_crash_is_healthy(replay) -> None:
     crashed = load_job("no-tokenizer", job_id=52, start=START - 60)
     lines = [line for line in load_job("validation") if "Lighthouse listening" not in line.text]
@@ -213,7 +220,10 @@ def test_diloco_with_rounds_of_ten_minutes_is_healthy_between_syncs(replay, log_
     monitor = replay(lines).run_until(time_of(lines, "step: 10 ") + 20, interval=10)
     assert monitor.verdicts_between(time_of(lines, "loss:") + 10, monitor.now) == {"HEALTHY"}
     assert monitor.watcher.state.progress_label == "step 10, sync 1"
+    assert not monitor.findings
 
+    monitor.run_until(time_of(lines, "step: 20 "), interval=10)  # The survivor waits nine minutes for the killed group.
+    monitor.findings.clear()
     monitor.run_until(time_of(lines, "step: 46 ") + 20, interval=10)
     assert monitor.verdicts_between(time_of(lines, "step: 20 "), monitor.now) == {"HEALTHY"}
     assert monitor.status["failures"]["goodput"] == pytest.approx(
@@ -226,7 +236,7 @@ def test_script_that_logs_only_a_sync_every_ten_minutes_is_stalled_only_after_it
     lines = load_job("script", slowdown=600)
     first_commit = time_of(lines, "should_commit=True")
     stopped_at = time_of(lines, "step 3] should_commit=True") + 30
-    monitor = replay([line for line in lines if line.t < stopped_at]).run_until(stopped_at + 1800, interval=20)
+    monitor = replay([line for line in lines if line.t < stopped_at]).run_until(stopped_at + 1800, interval=10)
     assert monitor.verdicts_between(first_commit + 20, stopped_at + 600) == {"HEALTHY"}
     assert monitor.verdicts[-1] == "NEEDS ATTENTION"
     assert "quorum_stalled" in monitor.findings
