@@ -76,7 +76,7 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     ),
     "clock_differs": FindingKind(
         "warning",
-        "The given logs' clocks differ from each other, which the monitor corrected, or are ahead of the monitor's",
+        "The given logs' clocks differ from the monitor's, so their timestamps were corrected",
         "Yes",
         "Check the machines' time zones",
     ),
