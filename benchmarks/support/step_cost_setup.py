@@ -12,13 +12,10 @@ class System(NamedTuple):
     has_replica_groups: bool = True
     titan_trainer: str = ""
     """The torchtitan class that trains, or "" if the launcher's loop does."""
-    trainer: str = "kit"
-    """The value of ``--trainer`` for the launcher's loop."""
 
 
 PLAIN_HSDP = System("Plain HSDP", has_replica_groups=False, titan_trainer="torchtitan.train.Trainer")
 STOCK_TORCHFT = System("Stock torchft", titan_trainer="torchtitan.experiments.ft.train.FTTrainer")
-TORCHTITAN_TRAINER = System("`--trainer torchtitan`", trainer="torchtitan")
 BUILTIN_TRAINER = System("Built-in trainer")
 
 

@@ -11,7 +11,6 @@ from launcher.common.errors import UsageError
 from launcher.config.settings import Settings
 from launcher.data.batch_advice import Batch
 from launcher.data.batch_schedule import ELASTIC, FIXED, BatchSchedule
-from launcher.run.run_kind import RunKind
 from launcher.run.training_plan import SEMI_SYNC
 
 FIELD = "training.batch_schedule"
@@ -20,18 +19,14 @@ FIELD = "training.batch_schedule"
 def schedule_flags(settings: Settings, configured: str) -> list[str]:
     """Return any flag that is needed to replace ``configured`` with the setting."""
     is_set = "batch_schedule" in settings.model_fields_set
-    applies = settings.kind is RunKind.BUILTIN_TRAINER or settings.batch_schedule == FIXED
-    return (
-        [f"--{FIELD}={settings.batch_schedule}"] if is_set and applies and settings.batch_schedule != configured else []
-    )
+    return [f"--{FIELD}={settings.batch_schedule}"] if is_set and settings.batch_schedule != configured else []
 
 
-def find_method_problems(text: str, settings: Settings, method: str) -> Iterator[str]:
-    if text != FIXED and (method in SEMI_SYNC or settings.kind is not RunKind.BUILTIN_TRAINER):
-        what = method if method in SEMI_SYNC else settings.kind.value
+def find_method_problems(text: str, method: str) -> Iterator[str]:
+    if text != FIXED and method in SEMI_SYNC:
         yield (
             f"an elastic or replayed batch schedule requires that the replica groups share each step's samples, but "
-            f"with {what}, each group reads its own: add --batch-schedule {FIXED}"
+            f"with {method}, each group reads its own: add --batch-schedule {FIXED}"
         )
 
 

@@ -107,7 +107,10 @@ class Member:
         for bucket, total in enumerate(self._totals):
             network.send(bucket, total)
         network.finish()
-        network.barrier()
+        self.barrier()
+
+    def barrier(self) -> None:
+        self.peers.allreduce_max(torch.zeros(1), timedelta(seconds=PATIENCE_SECONDS))
 
     def train_in(self, quorum: str, index: int, size: int) -> None:
         self.join(quorum, index, size)
@@ -265,7 +268,7 @@ def gather_quantized_sums(index: int, store_port: int) -> None:
     member.network.nccl.allgather_into_tensor_coalesced([rows], [rows[:1].clone()], AllgatherOptions()).wait()
     assert member.network.nccl.errored() is None
     report(len(open_sockets().keys() - sockets.keys()))
-    member.network.barrier()  # The next quorum opens sockets.
+    member.barrier()  # The next quorum opens sockets.
     member.join("end", index, 3)
 
 

@@ -98,11 +98,8 @@ def kill_heal_and_cancel(
     return run
 
 
-@pytest.mark.parametrize("options", [(), ("--trainer=torchtitan",)], ids=["builtin", "torchtitan"])
-def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(
-    shell: Workspace, tmp_path: Path, options: Sequence[str]
-) -> None:
-    run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=2", *options)
+def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(shell: Workspace, tmp_path: Path) -> None:
+    run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=2")
     assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)
 
 

@@ -37,11 +37,11 @@ def shell(workspace: Workspace, tmp_path: Path) -> Workspace:
 
 @pytest.fixture
 def training_terminal(shell: Workspace, tmp_path: Path) -> Iterator[Terminal]:
-    """A local run of two replica groups with torchtitan's trainer, which trains until it is stopped."""
+    """A local run of two replica groups, which trains until it is stopped."""
     steps = ("--", "--training.steps=100000", "--checkpoint.enable", "--checkpoint.interval=100000")
     terminal = Terminal(
         shell.with_env({"TFT_MIN_STEP_SECONDS": "0.2"}), tmp_path / "terminal",
-        "configs/debug-cpu.toml", "--replicas=2", "--trainer=torchtitan", *steps,
+        "configs/debug-cpu.toml", "--replicas=2", *steps,
     )  # fmt: skip
     yield terminal
     terminal.process.kill()

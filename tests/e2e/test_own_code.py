@@ -104,7 +104,7 @@ def test_documented_command_stops_at_a_breakpoint(workspace: Workspace) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("option", ["--trainer=torchtitan", "--method=diloco"])
+@pytest.mark.parametrize("option", ["--method=hsdp", "--method=diloco"])
 def test_killed_group_heals_although_callbacks_run_the_model(workspace: Workspace, tmp_path: Path, option: str) -> None:
     module = (REPOSITORY / "tests/support/unruly_callbacks.py").read_text()
     with training(workspace, tmp_path, module, option) as terminal:

@@ -110,11 +110,3 @@ def test_deterministic_run_requeues_only_the_group_whose_gpu_silently_computes_w
 
     assert "is bit-reproducible, and the check for silent data corruption runs every 2 steps" in result.output
     assert_only_group_1_moved(result, "computed different gradients than most groups (step 3)")
-
-
-@pytest.mark.release
-def test_torchtitan_trainer_requeues_group_whose_gpu_computes_nan_and_skips_step_with_nan_data(submit: Submit) -> None:
-    result = submit(*TWO_GROUPS, "--trainer=torchtitan", "--max-skipped-steps=1", BAD_DATA="3", BAD_GPU="5")
-
-    assert_only_group_1_moved(result, "computed a non-finite gradient in step 5")
-    assert [event.get("step") for event in result.events(0, "skipped")] == [3]

@@ -5,7 +5,6 @@ from unittest import mock
 
 import torch
 
-from launcher.common.protocol.transport import Transport
 from launcher.data.step_layout import plan_layout
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.gradients import gradient_sum
@@ -36,10 +35,3 @@ def early_share_of_sums(model, sums, samples):
     sums.start_step(plan_layout(2, 2), 0)
     sums.start_micro_batch(0)
     return early_share(model, samples, group.alltoall_base, sums.flush)
-
-
-def early_share_of_averages(model, averager, samples):
-    manager = mock.Mock(**{"num_participants.return_value": 2})
-    averager._network = mock.Mock(**{"agreement.transport": Transport.OVERLAP, "agreement.uses_tcp": False})
-    averager.start_step(manager, 1)
-    return early_share(model, samples, manager.allreduce, averager.flush)

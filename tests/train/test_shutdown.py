@@ -13,7 +13,6 @@ from launcher.common.protocol.exit_causes import Cause, RankExit
 from launcher.run.directory import RunDir
 from launcher.run.training_plan import SEMI_SYNC
 from launcher.train.checkpoint import AsyncCheckpointer
-from launcher.train.runtime.import_patches import skip_compile_on_cpu, stub_unused_packages
 from launcher.train.step import other_groups, token_reader
 from tests.support.fake_sleep import replace_sleep
 from tests.support.quorum import FakeManager, FakePeers
@@ -23,7 +22,7 @@ pytestmark = [
     pytest.mark.torch,
     pytest.mark.usefixtures("one_rank"),
     pytest.mark.filterwarnings("default"),
-    pytest.mark.parametrize("method", [*METHOD_FLAGS, "torchtitan"]),
+    pytest.mark.parametrize("method", METHOD_FLAGS),
 ]
 HOUR = 3600
 
@@ -37,10 +36,6 @@ def group(trainer, monkeypatch, method):
     flags = ("--training.steps=40", "--training.global_batch_size=2", "--checkpoint.enable", "--checkpoint.interval=4")
     if method == "hsdp":
         return trainer(*flags)
-    if method == "torchtitan":
-        with stub_unused_packages(), skip_compile_on_cpu("cpu"):
-            from launcher.train.extras import torchtitan_trainer
-        return trainer(*flags, build=torchtitan_trainer.build_trainer)
 
     monkeypatch.setattr(Membership, "_create_manager", lambda self: FakeManager())
     enabled = ("--fault_tolerance.enable", "--fault_tolerance.group_size=1")

@@ -56,23 +56,17 @@ def test_unset_buffer_of_any_type_is_found(dtype: torch.dtype, shape: tuple[int,
         assert find_unset_tensors(module, lambda value=value: module.added.data.fill_(value)) == []
 
 
-@pytest.mark.parametrize("uses_torchtitan_trainer", [False, True])
 @pytest.mark.parametrize(
     "initialize",
     [lambda model: None, lambda model: model.added.mul_(0.5), lambda model: model.added[:2].zero_()],
     ids=["omitted", "only scaled", "partly set"],
 )
 def test_rank_exits_with_the_name_of_an_unset_weight(
-    trainer: Callable[..., Any], register: Callable[..., None], initialize: Any, uses_torchtitan_trainer: bool
+    trainer: Callable[..., Any], register: Callable[..., None], initialize: Any
 ) -> None:
-    from launcher.train.runtime.import_patches import skip_compile_on_cpu, stub_unused_packages
-
-    with stub_unused_packages(), skip_compile_on_cpu("cpu"):
-        from launcher.train.extras.torchtitan_trainer import build_trainer
-
     register(add_weight, initialize)
     with pytest.raises(RankExit, match="init_weights does not set added") as error:
-        trainer("--model.name=mine", build=build_trainer if uses_torchtitan_trainer else None)
+        trainer("--model.name=mine")
     assert error.value.exit_info.cause is Cause.ARGUMENTS
 
 

@@ -18,7 +18,7 @@ def select_advice(snapshot: Snapshot) -> Advice:
     if snapshot.state.from_standalone_logs:
         return StandaloneAdvice(snapshot)
     match snapshot.state.manifest.kind:
-        case RunKind.BUILTIN_TRAINER | RunKind.TORCHTITAN_TRAINER:
+        case RunKind.BUILTIN_TRAINER:
             return TrainerAdvice(snapshot)
         case RunKind.SCRIPT | RunKind.TORCHFT_COMMAND:
             return Advice(snapshot)
@@ -82,7 +82,7 @@ class Advice:
 
 
 class TrainerAdvice(Advice):
-    """Advice for the two trainers, for which the kit can resume a checkpoint, and show or skip a step's data."""
+    """Advice for the built-in trainer, for which the kit can resume a checkpoint, and show or skip a step's data."""
 
     def for_resubmission(self) -> str:
         if not rollback.latest_checkpoint_step(self.snapshot):

@@ -77,7 +77,7 @@ def check_exchange(context: CheckContext) -> Iterator[str]:
 
 
 def check_averages(context: CheckContext) -> Iterator[str]:
-    """Stress one all-reduce per gradient, as in torchtitan's trainer.
+    """Stress one all-reduce per tensor, as in LocalSGD, DiLoCo and torchft scripts.
 
     Only the launcher's process group has to pass. `launcher.train.exchange.nccl` explains how it differs from
     torchft's.

@@ -9,7 +9,7 @@ from launcher.run.run_kind import RunKind
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wording:
-    """The phrases for one kind of run. The defaults suit the two trainers, and an empty phrase is not shown."""
+    """The phrases for one kind of run. The defaults suit the built-in trainer, and an empty phrase is not shown."""
 
     title: str = "{run}  "
     """The text before the verdict."""
@@ -25,7 +25,6 @@ _NO_CHECKPOINT_DETECTED = "checkpoint: none detected"
 
 WORDING_BY_KIND = {
     RunKind.BUILTIN_TRAINER: Wording(),
-    RunKind.TORCHTITAN_TRAINER: Wording(),
     RunKind.SCRIPT: Wording(no_checkpoint=_NO_CHECKPOINT_DETECTED),
     RunKind.TORCHFT_COMMAND: Wording(no_checkpoint=_NO_CHECKPOINT_DETECTED),
     RunKind.PLAIN_COMMAND: Wording(

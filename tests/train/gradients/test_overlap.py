@@ -1,8 +1,7 @@
-"""Each sharded model family sends most of its gradients during the backward pass, with both trainers."""
+"""Each sharded model family sends most of its gradients during the backward pass."""
 
 import gc
 import os
-from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -13,7 +12,7 @@ from launcher.config.settings import Settings
 from launcher.node.launch_spec import trainer_flags
 from launcher.train.runtime.recorder import Recorder
 from tests.support.data_files import write_tokens
-from tests.support.early_transfers import early_share_of_averages, early_share_of_sums, one_bucket_per_parameter
+from tests.support.early_transfers import early_share_of_sums, one_bucket_per_parameter
 from tests.support.rank_processes import run_on_ranks
 from tests.support.short_training import CONFIG
 
@@ -22,31 +21,23 @@ LLAMA = ("--model.sizes.dim=32", "--model.sizes.n_layers=4")
 ON_CPU = "--experimental.custom_import=tests.train.on_cpu"
 
 
-def build_components(folder, flags, trainer, rank):
-    from launcher.train.extras.torchtitan_trainer import GradientAverager, UpstreamModel
-
+def build_components(folder, flags, rank):
     from launcher.train import titan
     from launcher.train.components import RankComponents
-    from launcher.train.gradients.gradient_sum import GradientSum
 
     os.environ.update(Settings(compare_every=0).rank_env(), LOCAL_RANK=str(rank), WORLD_SIZE="2", TFT_DEVICE="cpu")
     data = f"--training.dataset_path={folder}", "--training.seq_len=16"
     config = titan.load_config(trainer_flags(CONFIG, folder, *data, *flags))
-    adapter, reducer = titan.ADAPTER, GradientSum
-    if trainer == "torchtitan":
-        adapter, reducer = replace(adapter, build_model=UpstreamModel), GradientAverager
     recorder = Recorder(None, replica=0, rank=rank, attempt=1)
     with one_bucket_per_parameter():
-        return RankComponents(config, recorder, adapter, RankSettings.from_env(), reducer_type=reducer)
+        return RankComponents(config, recorder, titan.ADAPTER, RankSettings.from_env())
 
 
-def measure_early_share(folder, flags, trainer, rank):
-    components = build_components(folder, flags, trainer, rank)
-    measure = early_share_of_averages if trainer == "torchtitan" else early_share_of_sums
-    return measure(components.model, components.gradients, components.batches.dummy_batch())
+def measure_early_share(folder, flags, rank):
+    components = build_components(folder, flags, rank)
+    return early_share_of_sums(components.model, components.gradients, components.batches.dummy_batch())
 
 
-@pytest.mark.parametrize("trainer", ["kit", "torchtitan"])
 @pytest.mark.parametrize(
     "flags",
     [
@@ -58,9 +49,9 @@ def measure_early_share(folder, flags, trainer, rank):
         ),
     ],
 )
-def test_most_transfers_start_during_the_backward_pass(tmp_path, flags, trainer):
+def test_most_transfers_start_during_the_backward_pass(tmp_path, flags):
     write_tokens(tmp_path / "tokens", range(2000))
-    shares = run_on_ranks(2, partial(measure_early_share, tmp_path, flags, trainer))
+    shares = run_on_ranks(2, partial(measure_early_share, tmp_path, flags))
     print(shares)
     assert min(shares) > 0.7
 
@@ -69,7 +60,7 @@ def hash_during_backward_pass(folder, rank):
     from launcher.data.step_layout import plan_layout
     from launcher.train.gradients.weight_hash import weight_hash
 
-    components = build_components(folder, LLAMA, "kit", rank)
+    components = build_components(folder, LLAMA, rank)
     reports, sums = components.weight_reports, components.gradients
     started = []
     sums._exchange = mock.Mock(send=lambda *_: started.append(reports._started))
@@ -87,7 +78,7 @@ def test_hash_of_the_weight_shards_starts_before_the_first_transfer(tmp_path):
 
 
 def count_collectable_objects(folder, rank):
-    components = build_components(folder, LLAMA, "kit", rank)
+    components = build_components(folder, LLAMA, rank)
     collectable = gc.get_objects()
     return len(collectable), any(each is components.model for each in collectable)
 

@@ -290,7 +290,7 @@ class Member:
         self.presence = PresenceConnection(lighthouse.url, name)
 
     def arguments(self, step: int) -> QuorumRequest:
-        handle = json.dumps({"id": self._name, "step": step})
+        handle = json.dumps({"id": self._name, "step": step, "weights": 0, "quorum": -1, "expected": 0})
         return QuorumRequest(group_rank=0, step=step, commit_failures=0, reconfigure_handle=handle, timeout=TIMEOUT)
 
     def request(self, step: int) -> Future[QuorumResponse]:

@@ -91,7 +91,6 @@ def test_batch_size_of_shipped_config_is_kept_for_up_to_eight_groups(replicas: i
         ({"replicas": 4, "up_to": 14}, 128),
         ({"replicas": 2, "nodes_per_replica": 3}, 48),
         ({"replicas": 2, "gpus_per_node": 6}, 60),
-        ({"replicas": 3, "trainer": "torchtitan"}, 72),
     ],
 )
 def test_shipped_batch_size_is_replaced_with_a_message_if_it_cannot_be_split_across_the_groups(

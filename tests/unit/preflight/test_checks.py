@@ -362,21 +362,6 @@ def test_keep_every_is_rejected_unless_multiple_of_checkpoint_and_diloco_sync_in
         run_preflight("--fault_tolerance.sync_steps=200", keep_every=500, method="diloco")
 
 
-def test_torchtitan_trainer_rejects_options_that_it_does_not_support() -> None:
-    def error_for(*flags: str, **options: Any) -> str:
-        with pytest.raises(UsageError) as caught:
-            run_preflight(*flags, trainer="torchtitan", **options)
-        return str(caught.value)
-
-    assert "while a replica group is down, steps have fewer samples" in run_preflight(trainer="torchtitan").log_lines[3]
-    assert "`--training.global_batch_size=72`" in error_for(groups=3)
-    assert "diloco does not: remove one of them" in error_for(method="diloco")
-    assert "remove --up-to" in error_for(up_to=8)
-    assert "--sums bfloat16 requires the built-in trainer" in error_for(sums="bfloat16")
-    assert "a recipe requires 0.4: remove --trainer" in error_for("--model.name=llama3:llama3_8b")
-    assert "does not support pipeline parallelism" in error_for("--parallelism.pipeline_parallel_degree=2")
-
-
 def test_preflight_rejects_more_groups_than_micro_batches_and_rejects_diloco_with_float8_sums() -> None:
     with pytest.raises(UsageError, match=r"micro-batches \(8\) for 16 replica groups.*global_batch_size=128`"):
         run_preflight(groups=16)
@@ -581,7 +566,6 @@ class TestMethods:
         ((), {"device": "cpu", "groups": 1}, r"is bit-reproducible, .* off \(it requires at least two", False),
         (("--debug.deterministic",), {}, r"is bit-reproducible, and .* runs every 64 steps", True),
         (("--debug.deterministic", "--debug.deterministic_warn_only"), {}, r"not bit-reproducible \(debug.det", True),
-        (("--debug.deterministic",), {"trainer": "torchtitan"}, r"not bit-reproducible \(failures change", True),
         (("--debug.deterministic",), {"method": "diloco"}, r"not bit-reproducible .* off \(method diloco", False),
     ],
 )

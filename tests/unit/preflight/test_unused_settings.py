@@ -12,10 +12,9 @@ from launcher.preflight import unused_settings
 from launcher.run.manifest import Manifest
 from launcher.run.run_kind import RunKind
 
-BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
+BUILTIN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
 OPTIONS_BY_KIND = {
     BUILTIN: {"replicas": "2"},
-    TITAN: {"replicas": "2", "trainer": "torchtitan"},
     SCRIPT: {"replicas": "2", "script": "train.py"},
     TORCHFT_COMMAND: {"replicas": "2", "script": "train.py", "python": "python3"},
     PLAIN_COMMAND: {"script": "train.py", "python": "python3"},
@@ -23,16 +22,16 @@ OPTIONS_BY_KIND = {
 USER_CODE = {SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND}
 #: For each option that some kinds ignore: a value, and those kinds. This is deliberately not derived from the code.
 IGNORED_BY = {
-    "script": ("train.py", {BUILTIN, TITAN}),
-    "python": ("python3", {BUILTIN, TITAN}),
-    "resume_args": ("--resume", {BUILTIN, TITAN, SCRIPT}),
-    "hooks": ("off", {BUILTIN, TITAN, SCRIPT}),
-    "hang_after": ("60", {BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND}),
-    "spare_nodes": ("1", {BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND}),
+    "script": ("train.py", {BUILTIN}),
+    "python": ("python3", {BUILTIN}),
+    "resume_args": ("--resume", {BUILTIN, SCRIPT}),
+    "hooks": ("off", {BUILTIN, SCRIPT}),
+    "hang_after": ("60", {BUILTIN, SCRIPT, TORCHFT_COMMAND}),
+    "spare_nodes": ("1", {BUILTIN, SCRIPT, TORCHFT_COMMAND}),
     "method": ("diloco", {PLAIN_COMMAND}),
-    "trainer": ("torchtitan", USER_CODE),
-    "sums": ("float8", {TITAN, *USER_CODE}),
-    "batch_schedule": ("elastic", {TITAN, *USER_CODE}),
+    "trainer": ("kit", USER_CODE),
+    "sums": ("float8", USER_CODE),
+    "batch_schedule": ("elastic", USER_CODE),
     "overlap": ("on", USER_CODE),
     "micro_batches_per_group": ("2", USER_CODE),
     "compare_every": ("8", USER_CODE),
@@ -42,8 +41,8 @@ IGNORED_BY = {
     "after_checkpoint": ("true", USER_CODE),
     "start_wait": ("10", USER_CODE),
     "min_replicas": ("2", USER_CODE),
-    "up_to": ("4", {TITAN, *USER_CODE}),
-    "idle_flags": ("--qos=low", {TITAN, *USER_CODE}),
+    "up_to": ("4", USER_CODE),
+    "idle_flags": ("--qos=low", USER_CODE),
     "interfaces": ("ib0", {TORCHFT_COMMAND, PLAIN_COMMAND}),
     "replacements": ("off", {PLAIN_COMMAND}),
     "lighthouse": ("http://login:29510", {PLAIN_COMMAND}),
@@ -54,7 +53,7 @@ VALUES = {"device": "cpu", "sbatch_flags": "--mem=1G"} | {name: value for name, 
 
 
 @pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
-def test_settings_and_manifest_derive_same_run_kind_from_trainer_script_and_replicas(kind):
+def test_settings_and_manifest_derive_same_run_kind_from_script_and_replicas(kind):
     settings = resolve_settings(OPTIONS_BY_KIND[kind], {})
     manifest = Manifest(
         run="tft-1",
@@ -62,7 +61,6 @@ def test_settings_and_manifest_derive_same_run_kind_from_trainer_script_and_repl
         group_size=settings.num_array_tasks,
         ranks_per_group=1,
         config="",
-        trainer=settings.trainer,
         script=settings.script,
         python=settings.python,
         lighthouse="http://login:29510" if settings.replicas else "",

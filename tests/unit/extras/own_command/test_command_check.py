@@ -73,7 +73,7 @@ def test_torchtitan_command_with_several_replicas_requires_replica_id_flag(
         words = shlex.split(f"torchrun --nproc-per-node 8 {program} {extra}")
         command_check.check_script(merge_layers(("command line", {**settings_from_command(words, {}), **options})))
 
-    with pytest.raises(UsageError, match=r"--replicas 2 --trainer torchtitan`, or add .*replica_id=\{replica\}"):
+    with pytest.raises(UsageError, match=r"--replicas 2`, or add .*replica_id=\{replica\}"):
         check(replicas="2")
     check("--fault_tolerance.replica_id {replica} --fault_tolerance.group_size {replicas}", replicas="2")
     check()

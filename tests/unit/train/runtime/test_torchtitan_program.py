@@ -53,7 +53,7 @@ def torchrun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_torchtitan_command_with_several_groups_but_no_fsdp_is_rejected(ranks: str, flags: str) -> None:
-    with pytest.raises(UsageError, match=r"each group would train a separate model.*--trainer torchtitan"):
+    with pytest.raises(UsageError, match=r"each group would train a separate model.*submit FILE.toml --replicas 2"):
         check(f"torchrun {ranks} {TRAINER} {flags}")
     check(f"torchrun {ranks} {TRAINER} {flags}", replicas=1)
 
