@@ -2,7 +2,7 @@
 
     python -m benchmarks.host_time [--groups 2,4] [--keep MACHINE]
 
-The last table has the constants of the cost model (``launcher/extras/estimates/step_time.py``) that follow from the
+The last table has the constants of the cost model (``launcher/preflight/step_time.py``) that follow from the
 result. ``support/idle_device.py`` and ``support/save_cost.py`` describe the methods. The ranks log to
 ``outputs/step_cost.log``. The benchmark takes about six minutes on two cores.
 """

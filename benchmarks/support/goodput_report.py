@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
+from importlib import import_module
 
 from benchmarks.support.results import format_table
 from benchmarks.support.scaled_run import (
@@ -22,9 +23,8 @@ from benchmarks.support.scaled_run import (
     Record,
 )
 from benchmarks.support.scaled_systems import COMPARED_SYSTEMS, TWO_NODE_GROUPS
-from launcher.jobs.lost_time import Assumptions
 
-ASSUMED = Assumptions()
+ASSUMED = import_module("docs.getting-started.lost_time").Assumptions()
 #: The cost model's shares of the failures. Broken nodes are divided evenly between the two kinds.
 FAILURE_SHARES = {
     HANG.name: ASSUMED.hangs,

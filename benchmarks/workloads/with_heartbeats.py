@@ -5,7 +5,7 @@ https://nvidia.github.io/nvidia-resiliency-ext/fault_tolerance/integration/heart
 
 import nvidia_resiliency_ext.fault_tolerance as fault_tolerance
 
-from launcher.train.extras.gpu_workloads import plain_train
+from launcher.tools.gpu_check.workloads import plain_train
 
 client = fault_tolerance.RankMonitorClient()
 client.init_workload_monitoring()

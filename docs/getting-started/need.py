@@ -7,8 +7,8 @@
     python docs/getting-started/need.py --break-even               # the sizes at which replica groups save GPU time
 
 Times are in minutes unless another unit is given. Replica groups have one node up to 256 GPUs. With one sample per GPU
-or more GPUs, they have up to eight nodes, as long as that leaves 16 groups. The model is in launcher/jobs/lost_time.py,
-and needs only the standard library.
+or more GPUs, they have up to eight nodes, as long as that leaves 16 groups. The model is in lost_time.py, and needs
+only the standard library.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from itertools import product
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # The root of a clone, in which nothing has to be installed.
+sys.path.insert(0, str(Path(__file__).parent))
 
-from launcher.jobs import lost_time
-from launcher.jobs.lost_time import GPUS_PER_NODE, MINUTES_PER_DAY, Assumptions, Scenario
+import lost_time
+from lost_time import GPUS_PER_NODE, MINUTES_PER_DAY, Assumptions, Scenario
 
 #: The base case has 4 million tokens per step, which is this many times the shipped batch.
 LARGE_BATCH_FACTOR = 8

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from launcher.common.import_paths import module_argv
+from launcher.common.old_formats import GUARDIAN_PARENT_FLAG
 from launcher.common.package_copy import remember_running_copy, repair_running_copy
 from launcher.common.system import start_detached, terminate_processes
 from launcher.run import run_code
@@ -38,7 +39,7 @@ POLL_INTERVAL_SECONDS = 1.0
 
 def guardian_argv(outputs: Outputs) -> list[str]:
     """Return the command, without the run name, for a guardian tied to this process."""
-    parent_flags = ["--with-parent", f"--parent={os.getpid()}"]
+    parent_flags = [GUARDIAN_PARENT_FLAG, f"--parent={os.getpid()}"]
     return [*module_argv("launcher"), "monitor", f"--outputs={outputs.root}", "--act", *parent_flags]
 
 

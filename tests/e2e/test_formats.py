@@ -72,6 +72,12 @@ def test_slurm_run_of_released_version_resumes_with_expected_losses(run, old_wor
     assert open_and_resume(old_workspace, run, tmp_path) == pytest.approx(NEXT_LOSSES_BY_RUN[run], rel=1e-4)
 
 
+@pytest.mark.parametrize("format_name", ["1.15.0"])
+def test_run_of_torchtitans_trainer_is_not_replayed(old_workspace):
+    output = old_workspace.launcher("submit", "--replay=tft-51551217", "--cluster=local", "--dry-run", code=2)
+    assert "its result depends on its failures" in output
+
+
 @pytest.mark.parametrize("format_name", ["2-command"])
 def test_monitor_and_report_read_user_command_run_written_by_released_version(old_workspace: Workspace) -> None:
     (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]

@@ -33,7 +33,7 @@ from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memor
 from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
-from launcher.train.extras.gpu_workloads.workload_types import GradientSample, LossAndNorm, SpeedResult, StressResult
+from launcher.tools.gpu_check.workloads.workload_types import GradientSample, LossAndNorm, SpeedResult, StressResult
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 

@@ -1,1 +1,1 @@
-"""Calculate a run's step time and duration before it starts. `launcher.jobs.lost_time` adds the cost of failures."""
+"""Calculate a run's duration before it starts."""

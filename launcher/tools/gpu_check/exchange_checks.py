@@ -19,7 +19,7 @@ from launcher.node.transport_choice import ORDERED_LAUNCH_ENV, record_gpu_check
 from launcher.run.directory import Outputs
 from launcher.tools.gpu_check.check_context import EXCHANGE_TIMEOUT_SECONDS, CheckContext, Problem
 from launcher.tools.gpu_check.rank_pool import RankError, call_in_ranks
-from launcher.train.extras.gpu_workloads.workload_types import ExchangeMethod, StressPlan, StressResult
+from launcher.tools.gpu_check.workloads.workload_types import ExchangeMethod, StressPlan, StressResult
 
 #: Maximum numbers of exchanges and of aborts in each stress test.
 EXCHANGES = 20_000
@@ -114,7 +114,7 @@ def stress(context: CheckContext, method: ExchangeMethod, env: Mapping[str, str]
 
 
 def _stress_rank(plan: StressPlan) -> StressResult:
-    from launcher.train.extras.gpu_workloads.exchange_stress import stress_exchange
+    from launcher.tools.gpu_check.workloads.exchange_stress import stress_exchange
 
     return stress_exchange(plan)
 

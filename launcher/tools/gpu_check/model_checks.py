@@ -20,7 +20,7 @@ from launcher.tools.gpu_check.check_context import (
     Problem,
 )
 from launcher.tools.gpu_check.rank_pool import RankError, call_in_ranks
-from launcher.train.extras.gpu_workloads.workload_types import GradientResult, LossAndNorm
+from launcher.tools.gpu_check.workloads.workload_types import GradientResult, LossAndNorm
 
 DEBUG_CONFIG_FLAG = f"--job.config_file={DEBUG_CONFIG}"
 
@@ -130,7 +130,7 @@ def _compute_gradients(
 
 
 def _repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
-    from launcher.train.extras.gpu_workloads.model_steps import repeat_gradient
+    from launcher.tools.gpu_check.workloads.model_steps import repeat_gradient
 
     return repeat_gradient(flags, repetitions)
 
@@ -217,7 +217,7 @@ def _train_layout(
 
 
 def _train_steps(flags: Sequence[str], initial_weights: Path) -> list[LossAndNorm]:
-    from launcher.train.extras.gpu_workloads.model_steps import train_steps
+    from launcher.tools.gpu_check.workloads.model_steps import train_steps
 
     return train_steps(flags, COMPARED_STEPS, initial_weights)
 

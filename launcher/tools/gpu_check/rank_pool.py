@@ -21,7 +21,7 @@ from launcher.config.settings import Settings
 from launcher.node.launch_spec import common_environment
 from launcher.tools.gpu_check.check_context import CheckContext
 
-IMPORTS_MODULE = "launcher.train.extras.gpu_workloads.warm_imports"
+IMPORTS_MODULE = "launcher.tools.gpu_check.workloads.warm_imports"
 #: Maximum length of an error's summary.
 SUMMARY_CHARS = 300
 

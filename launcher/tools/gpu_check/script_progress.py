@@ -1,4 +1,4 @@
-"""Read the progress of `gpu_workloads/plain_train.py` from its files, and inject failures into it."""
+"""Read the progress of `workloads/plain_train.py` from its files, and inject failures into it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from launcher.train.extras import gpu_workloads
+from launcher.tools.gpu_check import workloads
 
 #: The directory of the plain torchrun scripts.
-SCRIPTS_DIR = Path(gpu_workloads.__file__).parent
+SCRIPTS_DIR = Path(workloads.__file__).parent
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ SMALL_MODEL = "--model.flavor=debugmodel", "--model.sizes.n_layers=2", "--traini
 
 def measure_in_process(flags, factor, region, _):
     """Measure a model whose norm layers have the right output, but ``factor`` times the gradient in ``region``."""
-    from launcher.train.extras.gpu_workloads.model_steps import measure_speed
+    from launcher.tools.gpu_check.workloads.model_steps import measure_speed
 
     def forward(norm, values):
         factors = torch.ones_like(norm.weight)
@@ -56,7 +56,7 @@ def test_wrong_gradient_in_the_shard_of_another_rank_is_detected(eager):
 
 def measure_single_elements(_):
     """Return the norm of the compared values for gradients that are 3 in one element, and otherwise 0."""
-    from launcher.train.extras.gpu_workloads.model_steps import _sample_gradients
+    from launcher.tools.gpu_check.workloads.model_steps import _sample_gradients
 
     layer = torch.nn.Linear(5_000_001, 1, bias=False)
     model = SimpleNamespace(parts=[layer], device=torch.device("cpu"))

@@ -14,7 +14,8 @@ from launcher.extras.report.page import render_html
 from launcher.extras.report.run_history import read_history
 from launcher.jobs.run_checkpoints import locate_checkpoint
 from launcher.jobs.run_table import _print_rows
-from launcher.preflight.branches import describe_name_takeover
+from launcher.preflight.branches import describe_name_takeover, find_ancestors
+from launcher.preflight.saved_run import SavedRun
 from launcher.run.directory import Outputs
 from tests.support import resumes
 from tests.support.resumes import submit, write_tokenizer
@@ -66,6 +67,15 @@ def test_chain_of_resumes_gets_no_warning(main):
     second.save(50)
     submit(resume="main").save(60)
     assert select("main") == ("tft-3", [])
+
+
+def test_resume_from_before_the_parents_first_step_shares_only_those_steps_with_the_grandparent(main):
+    second = submit(resume=main.run.checkpoints / "step-40")
+    third = submit(resume=second.save(50))
+    third.edit_manifest(initial_step=20)
+
+    ancestors = find_ancestors(SavedRun(third.run, third.run.manifest()))
+    assert [(ancestor.run.name, ancestor.fork_step) for ancestor in ancestors] == [("tft-2", 20), ("tft-1", 20)]
 
 
 def test_list_shows_the_parent_and_the_step(main):

@@ -157,11 +157,15 @@ def test_steps_lost_includes_steps_since_checkpoint_after_full_restart() -> None
         ("hung: did not join", "hang: did not join"),
         ("its time limit is near", "time limit"),
         ("unfit node: the fan is off", "unfit node: the fan is off"),
-        ("rank 3 exited with code 1: MemoryError", "out of memory: rank 3 exited with"),
     ],
 )
-def test_incident_cause_is_derived_from_exit_reason(reason: str, cause: str) -> None:
+def test_incident_names_the_cause_of_the_exit_only_once(reason: str, cause: str) -> None:
     assert state_after_crash(reason).incidents[0].why.startswith(cause)
+
+
+def test_incident_names_a_cause_that_the_reason_lacks() -> None:
+    state = state_after_crash("rank 3 exited with code 1: MemoryError", cause="OUT_OF_MEMORY")
+    assert state.incidents[0].why.startswith("out of memory: rank 3 exited with")
 
 
 @pytest.mark.parametrize(("due", "cause"), [("PREEMPTION", "preempted"), ("NODE FAILURE", "node down")])

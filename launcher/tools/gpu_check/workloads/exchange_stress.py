@@ -14,9 +14,9 @@ from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL, reconfigur
 from launcher.common.logs import ignore_errors
 from launcher.common.protocol.torchft_adapter import Place
 from launcher.data.step_layout import plan_layout
+from launcher.tools.gpu_check.workloads.workload_types import StressPlan, StressResult
 from launcher.train.exchange import nccl
 from launcher.train.exchange.allreduce import NCCL_CHUNK_NUMEL, TreeAllReduce
-from launcher.train.extras.gpu_workloads.workload_types import StressPlan, StressResult
 
 GROUPS = 2
 #: Elements of each gradient bucket in a step. NCCL selects its protocol by message size, so the sizes range from a

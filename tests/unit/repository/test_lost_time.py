@@ -6,16 +6,17 @@ import runpy
 import subprocess
 import sys
 from dataclasses import replace
+from importlib import import_module
 from statistics import mean
 
 import pytest
 
-from launcher.extras.estimates import step_time
-from launcher.jobs import lost_time
-from launcher.jobs.lost_time import Assumptions, Scenario
+from launcher.preflight import step_time
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import slowdown
 
+lost_time = import_module("docs.getting-started.lost_time")
+Assumptions, Scenario = lost_time.Assumptions, lost_time.Scenario
 SCRIPT = REPOSITORY / "docs" / "getting-started" / "need.py"
 PAGE = SCRIPT.with_name("when-to-use.md")
 

@@ -17,8 +17,8 @@ import torch.distributed.checkpoint as dcp
 
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.step_layout import plan_layout
+from launcher.tools.gpu_check.workloads.workload_types import GradientResult, GradientSample, LossAndNorm, SpeedResult
 from launcher.train import titan
-from launcher.train.extras.gpu_workloads.workload_types import GradientResult, GradientSample, LossAndNorm, SpeedResult
 from launcher.train.gradients.gradient_sum import GradientSum
 from launcher.train.gradients.ordered_fsdp import OrderedReduceScatter
 from launcher.train.gradients.shards import local_shard

@@ -1,7 +1,7 @@
 """Model the time of a failure-free step: compute time, and time spent waiting for gradients.
 
-This is the only model of a step. `duration.py` uses it for a submission, and `lost_time.py` adds failures to it.
-docs/guides/network.md gives the formula. For Llama 3.1 8B on N nodes, it has these terms:
+This is the only model of a step. The plan of a submission uses it, and ``docs/getting-started/lost_time.py`` adds
+failures to it. docs/guides/network.md gives the formula. For Llama 3.1 8B on N nodes, it has these terms:
 
 - The single-node time is 10.9 s, for 64 samples of 8,192 tokens on eight GPUs.
 - The largest share is the busiest group's fraction of the micro-batches, which is 1 / N if they divide evenly.
@@ -56,6 +56,8 @@ LOCAL_HOP_SECONDS = 25e-6
 #: GB/s while receiving as much (`python -m benchmarks.exchange --megabits 0 --groups 2`).
 INFINIBAND_GPU_BANDWIDTH = 40e9
 ETHERNET_NODE_BANDWIDTH = 7e9
+#: Bytes that are sent per gradient value, by ``--sums``. float8 adds a scale per 32 values.
+COMPRESSED_BYTES = {"bfloat16": 2, "float8": 33 / 32}
 #: The backward pass's share of a micro-batch. TCP transfers overlap with a step's last backward pass.
 BACKWARD_FRACTION = 2 / 3
 

@@ -1,7 +1,7 @@
 """Calculate the share of paid GPU time that a training run loses in its steps, and to saves, time limits and failures.
 
-The time of a step comes from `launcher.extras.estimates.step_time`. ``docs/getting-started/need.py`` prints the
-results. Times are in minutes unless another unit is given.
+The time of a step comes from `launcher.preflight.step_time`. ``need.py`` prints the results.
+Times are in minutes unless another unit is given.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import NamedTuple, TypeVar
 
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
 from launcher.data.step_layout import closest_even_share
-from launcher.extras.estimates.step_time import (
+from launcher.preflight import time_limits
+from launcher.preflight.step_time import (
     BACKWARD_FRACTION,
     EMBEDDING_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
@@ -27,7 +28,6 @@ from launcher.extras.estimates.step_time import (
     NetworkModel,
     StepCostModel,
 )
-from launcher.preflight import time_limits
 
 GPUS_PER_NODE = 8
 MINUTES_PER_DAY = 24 * 60
