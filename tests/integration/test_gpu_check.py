@@ -50,8 +50,9 @@ def make_context(outputs: Path, *checks: Check, machine: Machine | None = None) 
 
 
 def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = None) -> str:
-    """Run the check through its released entry point, require that it passes, and return the report."""
-    argv = [sys.executable, "-m", "benchmarks.gpu_check", f"--outputs={outputs}", "--patience=5", *options]
+    """Run the check on this machine, require that it passes, and return the report."""
+    command = [sys.executable, "-m", "launcher", "gpu-check", "--cluster=local"]
+    argv = [*command, f"--outputs={outputs}", "--patience=5", *options]
     result = subprocess.run(argv, cwd=REPOSITORY, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     report = Outputs(outputs).gpu_check_report.read_text()

@@ -217,7 +217,6 @@ def test_relay_rejects_replayed_handshake(protected_relay: Relay) -> None:
 
 
 def test_relay_serves_name_and_status_without_authentication(servers: list[EchoServer]) -> None:
-    """The commands of version 1.4 rely on this."""
     addresses: list[tuple[str, int]] = []
     access = AccessControl(SECRET, ("", 0))
     relay = Relay(lambda: socket.create_connection(addresses[0]) if addresses else None, access=access, name="me")
