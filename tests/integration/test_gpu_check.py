@@ -92,11 +92,11 @@ def test_gpu_check_exchange_sends_64_mib_messages_and_records_overlap_transport_
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
-def test_gpu_check_trainers_reach_same_loss_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
-    report = run_command(tmp_path, "--small", "--only=trainers", env=gpus | FOUR_VISIBLE)
+def test_gpu_check_reaches_same_loss_with_and_without_overlap(gpus: dict[str, str], tmp_path: Path) -> None:
+    report = run_command(tmp_path, "--small", "--only=training,trainers", env=gpus | FOUR_VISIBLE)
 
     losses = re.findall(r"a loss of (\S+) after", report)
-    assert len(losses) == 3
+    assert len(losses) == 2
     assert len(set(losses)) == 1
 
 
