@@ -33,7 +33,7 @@ from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memor
 from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
-from launcher.train.extras.gpu_workloads.workload_types import GradientSample, LossAndNorm, SpeedResult, StressResult
+from launcher.tools.gpu_check.workloads.workload_types import GradientSample, LossAndNorm, SpeedResult, StressResult
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -50,8 +50,9 @@ def make_context(outputs: Path, *checks: Check, machine: Machine | None = None) 
 
 
 def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = None) -> str:
-    """Run the check through its released entry point, require that it passes, and return the report."""
-    argv = [sys.executable, "-m", "benchmarks.gpu_check", f"--outputs={outputs}", "--patience=5", *options]
+    """Run the check on this machine, require that it passes, and return the report."""
+    command = [sys.executable, "-m", "launcher", "gpu-check", "--cluster=local"]
+    argv = [*command, f"--outputs={outputs}", "--patience=5", *options]
     result = subprocess.run(argv, cwd=REPOSITORY, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     report = Outputs(outputs).gpu_check_report.read_text()
@@ -91,11 +92,11 @@ def test_gpu_check_exchange_sends_64_mib_messages_and_records_overlap_transport_
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
-def test_gpu_check_trainers_reach_same_loss_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
-    report = run_command(tmp_path, "--small", "--only=trainers", env=gpus | FOUR_VISIBLE)
+def test_gpu_check_reaches_same_loss_with_and_without_overlap(gpus: dict[str, str], tmp_path: Path) -> None:
+    report = run_command(tmp_path, "--small", "--only=training,trainers", env=gpus | FOUR_VISIBLE)
 
     losses = re.findall(r"a loss of (\S+) after", report)
-    assert len(losses) == 3
+    assert len(losses) == 2
     assert len(set(losses)) == 1
 
 

@@ -17,6 +17,7 @@ from launcher.common.protocol.exit_causes import TIME_IS_UP, Cause, Next
 from launcher.extras.own_command.attempt_results import handled_stop_signal
 from launcher.extras.own_command.foreground import SIGNAL_EXIT_WINDOW_SECONDS, ForegroundWorkload
 from launcher.extras.own_command.parsing.command_parser import read_command_script
+from launcher.extras.own_command.requeue_steps import RequeueSteps
 from launcher.extras.own_command.workloads import commit_saves
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.task_context import TaskContext
@@ -43,8 +44,9 @@ PREEMPTED = "Slurm is preempting the job"
 class StopDetector:
     """Distinguishes a planned stop of the command from a failure or a finish."""
 
-    def __init__(self, job: JobRequeue, workload: ForegroundWorkload) -> None:
+    def __init__(self, job: JobRequeue, steps: RequeueSteps, workload: ForegroundWorkload) -> None:
         self._job = job
+        self._steps = steps
         self._workload = workload
 
     def exit_if_stopped(self, attempt: Attempt, failure: Failure | None) -> TaskExit | None:
@@ -81,7 +83,7 @@ class StopDetector:
         attempt.record_event(LeaveEvent())
 
         message = f"stopped with exit code {exit_code} and is not restarted, because {reason}"
-        if reason == PREEMPTED and self._job.requeue_after_script():
+        if reason == PREEMPTED and self._steps.requeue_after_script():
             message += "; the job is requeued when its script exits"
             event = ExitEvent(code=REQUEUE_EXIT_CODE, reason=message, next=Next.ELSEWHERE.value)
             attempt.record_exit(event, Cause.PREEMPTED)

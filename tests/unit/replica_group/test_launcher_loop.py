@@ -615,6 +615,17 @@ def leaves_on_request(run: RunDir, trigger: Callable[[], None]) -> Callable[[Fak
     return poll
 
 
+@pytest.mark.parametrize(("may_requeue", "code"), [(True, REQUEUE_EXIT_CODE), (False, os.EX_UNAVAILABLE)])
+def test_conventional_job_that_must_move_stops_only_if_it_cannot_be_requeued(
+    run_launcher, run, fake_run, monkeypatch, may_requeue, code
+):
+    monkeypatch.setattr(task_requeue.TaskRequeuer, "is_possible", may_requeue)
+    must_move = leaves_on_request(run, lambda: os.kill(os.getpid(), signal.SIGUSR1))
+
+    assert run_launcher(must_move, manifest=replace(MANIFEST, is_conventional=True)) == code
+    assert (("scontrol", "requeue", "50_1") in fake_run.calls) is may_requeue
+
+
 def test_group_near_time_limit_leaves_and_is_requeued(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:

@@ -113,7 +113,17 @@ def test_requeued_single_group_run_of_user_script_avoids_node_on_which_it_failed
 def test_node_of_crashed_group_is_avoided_by_all_but_recorded_only_if_another_group_was_training() -> None:
     state = training_state()
     for replica in (0, 1):
-        add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="CUDA out of memory", next="requeued")
+        add_event(
+            state,
+            111.0,
+            "exit",
+            replica,
+            attempt=1,
+            code=1,
+            reason="CUDA out of memory",
+            cause="OUT_OF_MEMORY",
+            next="requeued",
+        )
     assert avoided(state, 116.0, slurm_nodes(4), replica=0) == ["w0", "w1"]
     assert [failure.node for failure in state.nodes.failures] == ["w0"], "group 1 still trained when group 0 failed"
 
