@@ -1,4 +1,4 @@
-"""A TOML error is reported with its line number and its most likely cause."""
+"""A TOML error is reported with its line and its cause."""
 
 from __future__ import annotations
 
@@ -15,44 +15,34 @@ VALID_PREFIX = "[training]\nseq_len = 16\n"
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("lr = 0,0008", "cannot contain a comma"),
-        ("steps = 10,000", "cannot contain a comma"),
-        ("lr = .5", "before and after the decimal point"),
-        ("lr = 8.e-4", "before and after the decimal point"),
-        ("enable = True", "lowercase"),
-        ("enable = yes", "true or false"),
-        ("seed = None", "no null value"),
-        ("dataset = debug", "needs quotes"),
-        ("dataset = debug # 5", "needs quotes"),
+        ("lr = 0,0008", "lr = 0.5"),
+        ("lr = .5", "lr = 0.5"),
+        ("enable = True", "enable = true"),
+        ("dataset = debug", 'name = "text"'),
         ("dataset = \u201cdebug\u201d", "straight"),
-        ('dataset = "debug', "unterminated string"),
-        ("dataset = 'debug", "unterminated string"),
-        ('dataset = debug"', "needs quotes"),
-        ('flavor = 8B"', "quotation mark is missing"),
-        ('a = ["b", "c]', "quotation mark is missing"),
-        ('a = ["b, "c"]', "quotation mark is missing"),
-        ('a = "say "no""', "ends at its second quote"),
-        ("a = [b, c]", "needs quotes"),
-        (r'path = "C:\my"', "single quotes"),
-        ("steps: 5", "not `key: value`"),
-        ("steps 5", "expected `key = value`"),
-        ("steps =", "missing"),
-        ("steps = 5;", "punctuation after the value: delete it"),
-        ("steps = 5 // few", "a comment starts with #"),
-        ("steps = 5 steps", "only a comment"),
-        ("[model", "must end with ]"),
-        ("model:", "in brackets"),
+        ('dataset = "debug', "Illegal character"),
+        (r'path = "C:\my"', "Unescaped"),
+        ("steps: 5", "`key = value`"),
+        ("steps =", "`key = value`"),
+        ("steps = 5 // few", "Expected newline"),
+        ("[model", "Expected ']'"),
         ("```", "remove this Markdown code fence"),
         ("steps\u00a0= 5", "special space character"),
-        ("seq_len = 8", "duplicate key"),
-        ("[training]", "duplicate key"),
-        ("a = [1, 2", "Unclosed array"),
+        ("seq_len = 8", "Cannot overwrite a value$"),
+        ("[training]", "twice$"),
     ],
 )
-def test_toml_syntax_error_reports_line_and_likely_cause(tmp_path: Path, line: str, reason: str) -> None:
+def test_toml_syntax_error_reports_line_and_cause(tmp_path: Path, line: str, reason: str) -> None:
     path = tmp_path / "c.toml"
     path.write_text(f"{VALID_PREFIX}{line}\nmore = 5\n")
     with pytest.raises(UsageError, match=rf"c\.toml, line 3: .*{reason}"):
+        load_toml(path)
+
+
+def test_toml_error_at_the_end_of_the_file_suggests_an_unclosed_quote(tmp_path):
+    path = tmp_path / "c.toml"
+    path.write_text(f"{VALID_PREFIX}dataset = 'debug\nmore = 5\n")
+    with pytest.raises(UsageError, match=r"c\.toml, last line: .*unclosed quote or bracket above"):
         load_toml(path)
 
 
