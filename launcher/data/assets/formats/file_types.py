@@ -30,6 +30,10 @@ FORMATS = {
 COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
 
 
+class FileAccessError(KitError):
+    """A file could not be read, so nothing is known about its content."""
+
+
 def stem_and_format(name: str) -> tuple[str, str]:
     """Return a name without its known suffixes, and its format ("" if unknown)."""
     stem, suffix = _split_suffix(name)
@@ -72,7 +76,7 @@ def translate_read_errors(path: Path) -> Iterator[None]:
         raise KitError(f"{path} is corrupt ({error}); download or copy it again") from error
     except OSError as error:
         if error.errno:
-            raise KitError(f"cannot read {path}: {error.strerror}") from error
+            raise FileAccessError(f"cannot read {path}: {error.strerror}") from error
         if "too much memory" in str(error):
             raise KitError(
                 f"{path} was compressed with `zstd --long`; decompress it first (`zstd -d --long=31 {path}`)"
