@@ -12,7 +12,6 @@ from launcher.data.assets import sources
 from launcher.data.assets.formats.documents import ReadOptions
 from launcher.data.assets.import_progress import record_position
 from launcher.data.assets.sources import SourceRecord
-from launcher.data.assets.text_folder import document_reader
 from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
 
 #: Cached because loading a tokenizer takes about a second, and a worker may convert many small files.
@@ -65,7 +64,7 @@ class Converter:
         encoder = load_encoder(
             self.tokenizer, parse_special_tokens=self.reading.parse_special_tokens, end_token=self.reading.end_token
         )
-        reader = document_reader(path, self.reading, encoder.special_tokens)
+        reader = sources.document_reader(replace(source, file=str(path)), self.reading, encoder.special_tokens)
         writer = TokenFileWriter(folder / name, encoder)
         try:
             tokens = writer.write(record_position(reader.chunks(), path, self.positions / name))

@@ -7,13 +7,13 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from launcher.common.errors import KitError, UsageError
+from launcher.common.errors import UsageError
 from launcher.common.files import read_json, write_atomic
 from launcher.common.system import Echo
-from launcher.data.assets.convert import raise_file_errors
 from launcher.data.assets.formats.documents import ReadOptions
+from launcher.data.assets.input_check import require_usable_files
 from launcher.data.assets.publish import has_tokens
-from launcher.data.assets.text_folder import document_reader
+from launcher.data.assets.sources import SourceRecord, document_reader
 from launcher.data.assets.token_writer import DocumentEncoder
 from launcher.data.assets.workers import worker_pool
 
@@ -46,7 +46,7 @@ def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
     return int(tokenizer.get_vocab_size())
 
 
-def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
+def ensure_tokenizer(folder: Path, files: Sequence[SourceRecord], size: int, reading: ReadOptions, echo: Echo) -> Path:
     """Train the dataset's tokenizer unless it exists, and return its directory."""
     tokenizer_dir = folder / "tokenizer"
     marker = tokenizer_dir / "made-here.json"
@@ -60,6 +60,7 @@ def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: Re
     if has_tokens(folder):
         raise UsageError(f"{folder} was built with a different tokenizer; choose another --name, or delete it")
 
+    require_usable_files(files, files, reading, echo)
     echo(f"training a tokenizer with {size:,} tokens on the input")
     with worker_pool(1) as pool:
         count = pool.submit(train_on_files, files, size, reading, tokenizer_dir).result()
@@ -69,7 +70,7 @@ def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: Re
     return tokenizer_dir
 
 
-def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, tokenizer_dir: Path) -> int:
+def train_on_files(files: Sequence[SourceRecord], size: int, reading: ReadOptions, tokenizer_dir: Path) -> int:
     """Train a tokenizer on the start of each file, and return its vocabulary size."""
     share = MAX_TRAINING_CHARS // len(files)
     while chars_at_limit := chars_until_word_limit(read_prefixes(files, reading, share)):
@@ -77,20 +78,15 @@ def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, token
     return train_tokenizer(read_prefixes(files, reading, share), size, tokenizer_dir)
 
 
-def read_prefixes(files: Sequence[Path], reading: ReadOptions, share: int) -> Iterator[str]:
+def read_prefixes(files: Sequence[SourceRecord], reading: ReadOptions, share: int) -> Iterator[str]:
     """Yield the first ``share`` characters of each file in chunks."""
-    errors = []
     for file in files:
         remaining = share
-        try:
-            for chunk, _ in document_reader(file, reading).chunks():
-                yield chunk[:remaining]
-                remaining -= len(chunk)
-                if remaining <= 0:
-                    break
-        except KitError as error:
-            errors.append(error)
-    raise_file_errors(errors, len(files))
+        for chunk, _ in document_reader(file, reading).chunks():
+            yield chunk[:remaining]
+            remaining -= len(chunk)
+            if remaining <= 0:
+                break
 
 
 def chars_until_word_limit(texts: Iterable[str]) -> int:
