@@ -146,8 +146,10 @@ def test_first_group_of_a_grown_run_is_rejected_without_disturbing_the_other_and
 def test_edited_script_restarts_from_its_copy_with_its_own_path_and_imports(clone: Workspace, sandbox: Sandbox) -> None:
     script = clone.root / "mine" / "train.py"
     script.parent.mkdir()
-    script.with_name("sibling.py").write_text("")
-    header = "import os, sibling\nopen(os.path.join(os.path.dirname(__file__), 'starts'), 'a').write('original\\n')\n"
+    sibling = script.with_name("sibling.py")
+    sibling.write_text("WORD = 'original'")
+    starts = "open(os.path.join(os.path.dirname(__file__), 'starts'), 'a')"
+    header = f"import os, sibling\n{starts}.write('original-' + sibling.WORD + '\\n')\n"
     script.write_text(header + (REPOSITORY / "examples/train_ddp.py").read_text())
     shell = clone.with_env({"TFT_EXTRA_ARGS": "", "TFT_MIN_STEP_SECONDS": "0.1"})
     job = submit_run(shell, "--script=mine/train.py", "--method=ddp", "--replicas=2", "--", "100000")
@@ -155,11 +157,13 @@ def test_edited_script_restarts_from_its_copy_with_its_own_path_and_imports(clon
     try:
         with live_run.watcher:
             live_run.wait_for_full_quorum()
-            script.write_text(script.read_text().replace("original", "edited"))
+            for file in (script, sibling):
+                file.write_text(file.read_text().replace("original", "edited"))
             live_run.recover_from(lambda: live_run.rank(1).kill())
+            assert [Path(path).name for path in live_run.state.reports.edited_files] == ["sibling.py", "train.py"]
     finally:
         shell.launcher("cancel", "--now", live_run.run.name)
-    assert script.with_name("starts").read_text().split() == ["original"] * 3
+    assert script.with_name("starts").read_text().split() == ["original-original"] * 3
 
 
 def test_one_launcher_takes_over_and_sends_the_alert_when_the_login_node_dies(

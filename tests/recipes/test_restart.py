@@ -6,6 +6,7 @@ import os
 import signal
 
 from launcher.common.events.launcher_log import read_recent_events
+from launcher.run.module_copies import read_module
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal
 
@@ -59,3 +60,16 @@ def test_recipe_waits_for_shards_that_are_briefly_missing(workspace, tmp_path):
         terminal.wait_for_exit(120)
     assert loaded.step == max(int(shard.parent.name.removeprefix("step-")) for shard in shards)
     assert not list(run.checkpoints.glob("*.damaged"))
+
+
+def test_ranks_import_the_recipe_that_was_submitted(workspace, tmp_path):
+    module = workspace.root / "edited_recipe.py"
+    module.write_text("from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel as recipe\n")
+    options = "configs/debug-recipe.toml", "--replicas=1", "--recipe=edited_recipe:recipe", "--ranks-per-node=1"
+    flags = "--training.steps=2", "--training.seq_len=16"
+    terminal = Terminal(workspace, tmp_path / "terminal", *options, "--device=cpu", "--", *flags)
+    run = terminal.run()  # The ranks need seconds to reach the recipe.
+    module.write_text("raise SystemExit('the next experiment')\n")
+
+    assert terminal.wait_for_exit(300) == 0, terminal.text
+    assert "next experiment" not in read_module(run, "edited_recipe").source.decode()
