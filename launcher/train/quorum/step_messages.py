@@ -27,7 +27,7 @@ Number = TypeVar("Number", int, float)
 
 
 class StepRequests(NamedTuple):
-    """Counts the ranks that request a new quorum or a faster transport before the next step, or to leave the run."""
+    """Counts the ranks that request a new quorum, a faster transport, a save or a departure before the next step."""
 
     quorum: int = 0
     """Requests for a new quorum, typically because another group is waiting to join."""
@@ -35,6 +35,8 @@ class StepRequests(NamedTuple):
     """Requests to leave the run. The group leaves when all groups next request a quorum."""
     retry_transport: int = 0
     """Requests to retry a faster transport, which needs no new quorum."""
+    save: int = 0
+    """Requests to save a checkpoint outside the schedule."""
 
 
 class HostResults(NamedTuple):
