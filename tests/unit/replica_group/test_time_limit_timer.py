@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from launcher.common.protocol.exit_causes import MOVES, TIME_IS_UP
 from launcher.replica_group import conventional_job, leave_requests, reservation_end
 from launcher.replica_group.leave_requests import LeaveRequests
+from tests.support.runs import MANIFEST
 
 HOUR = 3600
 
@@ -73,6 +75,23 @@ def test_only_a_conventional_job_leaves_before_a_short_limit(clock, limit, ends_
     requests = LeaveRequests(1, 600, lambda: limit)
     requests.watch_time_limit(ends_run=ends_run)
     assert departure(requests, clock, limit) == seconds
+
+
+@pytest.mark.parametrize("shortened_at", [10, 3601, 5000])
+def test_conventional_job_saves_before_a_limit_that_is_shortened_to_two_more_minutes(clock, shortened_at):
+    end = shortened_at + 120
+    requests = LeaveRequests(1, 600, lambda: 8 * HOUR if clock.now < shortened_at else end)
+    requests.watch_time_limit(ends_run=True)
+    assert departure(requests, clock, end) >= min(60, end // 10) - 1
+    assert requests.leave_reason() == TIME_IS_UP
+
+
+@pytest.mark.parametrize(
+    ("is_conventional", "saves", "expected"), [(True, False, False), (True, True, True), (False, False, True)]
+)
+def test_only_a_conventional_job_without_checkpoints_trains_until_its_limit(is_conventional, saves, expected):
+    manifest = replace(MANIFEST, is_conventional=is_conventional, saves=saves)
+    assert leave_requests.gains_from_leaving_early(manifest) is expected
 
 
 def test_slow_start_does_not_make_a_limit_short(clock):
