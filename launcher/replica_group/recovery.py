@@ -4,19 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
+from launcher.common.absorbed_errors import absorb
 from launcher.common.compiler import MISSING_COMPILER
+from launcher.common.errors import KitError
 from launcher.common.events.event_types import ExitEvent, LaunchEvent, ReadyEvent
 from launcher.common.events.launcher_log import read_recent_events
 from launcher.common.logs import logger, repeat_in_output_log
-from launcher.common.protocol.exit_causes import Cause, Next
+from launcher.common.protocol.exit_causes import UNCONFIRMED_NAN, Cause, Next
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.task_context import TaskContext
+from launcher.node.transport_crashes import SUSPECT_ERROR_PREFIXES
 from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.attempt_progress import highest_trained_step
 from launcher.replica_group.outcomes import Recovery
-from launcher.replica_group.restart_policy import SETUP_CAUSES, FailureRecord, decide, load_failures, save_failure
+from launcher.replica_group.restart_policy import (
+    FATAL_CAUSES,
+    SETUP_CAUSES,
+    FailureRecord,
+    decide,
+    load_failures,
+    save_failure,
+)
 from launcher.run.setup_advice import suggest_fallback
+from launcher.slurm.spare_nodes import can_run_without
 
 BuildRecord = Callable[[Attempt, Failure, int], FailureRecord]
 """`Attempt.failure_record`, or a function with the same arguments that has further evidence of progress."""
@@ -43,7 +55,8 @@ def apply_restart_policy(
     lacks_compiler = failure.ending.error == MISSING_COMPILER
     may_work_elsewhere = lacks_compiler and can_requeue and not _has_environment_failed_everywhere(context)
 
-    decision = decide(
+    decide_next = partial(
+        decide,
         history,
         record,
         max_restarts=settings.restarts,
@@ -52,8 +65,38 @@ def apply_restart_policy(
         has_other_nodes=can_requeue,
         may_work_elsewhere=may_work_elsewhere,
     )
+    decision = decide_next()
+    if decision.next is Next.NEVER and can_requeue and _may_be_node_fault(context, failure, record):
+        requeue = decide_next(may_blame_node=True)
+        # These checks come last, because they read every group's events and query Slurm.
+        if requeue.next is not Next.NEVER and _can_rule_out_nodes(context, record):
+            decision = requeue
     save_failure(lease_dir, attempt.number, replace(record, next=decision.next))
     return Recovery(failure=failure, record=record, history=history, decision=decision, nodes=context.nodes)
+
+
+def _may_be_node_fault(context: TaskContext, failure: Failure, record: FailureRecord) -> bool:
+    """Return True if a failure that would end the group is worth the wait for other nodes."""
+    ending = failure.ending
+    if ending.cause in FATAL_CAUSES:  # Without a checkpoint, the retry would repeat the whole run.
+        return ending.error == UNCONFIRMED_NAN and context.manifest.saves
+    if record.highest_trained_step > 0:
+        return True
+    # Most errors before the first step are mistakes in the code or the settings, which the user is waiting to see.
+    if ending.cause is Cause.CRASH:
+        return failure.killed or ending.error.startswith(SUSPECT_ERROR_PREFIXES)
+    return ending.cause is Cause.HANG
+
+
+def _can_rule_out_nodes(context: TaskContext, record: FailureRecord) -> bool:
+    """Return True if no other group has failed at the same step, and the group can get other nodes."""
+    for group in set(range(context.manifest.group_size)) - {context.replica}:
+        for event in read_recent_events(context.run.events(group)):
+            if isinstance(event, ExitEvent) and (event.step, event.cause) == (record.step, record.cause.name):
+                return False
+    with absorb("check for other suitable nodes", KitError):
+        return can_run_without(context.slurm, context.task_id, record.suspects, num_nodes=len(context.nodes))
+    return True
 
 
 def report_recovery(attempt: Attempt, recovery: Recovery) -> None:

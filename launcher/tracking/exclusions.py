@@ -144,3 +144,19 @@ def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved
     for partition in set.intersection(*(set(node.partitions) for node in used)):
         usable_by_partition.append([node for node in usable if partition in node.partitions])
     return min(usable_by_partition, key=len, default=[])
+
+
+def find_free_nodes(
+    nodes: Sequence[Node],
+    in_use: Collection[str],
+    unwanted: Collection[str],
+    states: Collection[str],
+    *,
+    is_reserved: bool,
+) -> list[str] | None:
+    """List the free nodes that could replace those in use, or return None if unknown."""
+    used = [node for node in nodes if node.name in in_use]
+    equivalent = equivalent_nodes(used, nodes, is_reserved=is_reserved)
+    # Slurm appends a symbol to some states, such as "~" for a powered-down node.
+    free = [node.name for node in equivalent if node.name not in unwanted and node.state.rstrip("~#+") in states]
+    return free if used else None

@@ -278,6 +278,14 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Yes, from another state",
         "Make the script load its checkpoint, or pass `--resume-args`",
     ),
+    "starts_fail": FindingKind(
+        "warning",
+        "A task keeps failing before its launcher starts",
+        "Without that group",
+        "Read its log, and repair what the job script needs",
+        Response.USER_IF_CRITICAL,
+        critical_if="it has failed ten times",
+    ),
     "step_fails": FindingKind(
         "critical",
         "A replica group fails repeatedly without progress",

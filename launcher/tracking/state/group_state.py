@@ -140,6 +140,8 @@ class AttemptState:
     """Whether Slurm has then reported that task as cancelled."""
     fatal_error: str = ""
     """A description of the failure if the launcher gave up on the group, otherwise empty."""
+    failed_starts: list[float] = field(default_factory=list)
+    """When the guardian requeued each later task that failed before it launched the next attempt."""
 
     @property
     def restart_pending_since(self) -> float:
@@ -189,7 +191,7 @@ class GroupStatus:
     requeue_requested_at: float = 0.0
     """When its launcher or the guardian last asked Slurm to requeue it."""
     requeues: int = 0
-    """Number of requeues by the guardian since the group last made progress."""
+    """Number of attempts that the guardian has requeued since the group last made progress."""
     own_requeues: int = 0
     """Number of requeues after a failure that its launcher has requested since then."""
     unproductive_since: float = math.inf
@@ -259,6 +261,11 @@ class GroupStatus:
     def attempts(self) -> int:
         """The number of attempts that the launcher or the lighthouse has seen."""
         return max(self.attempt, len(self.member_ids))
+
+    @property
+    def guardian_requeues(self) -> int:
+        """The `requeues`, plus those of the tasks that have failed to launch the group since its latest attempt."""
+        return self.requeues + len(self.latest_attempt.failed_starts)
 
     @property
     def is_running(self) -> bool:

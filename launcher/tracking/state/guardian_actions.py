@@ -20,6 +20,7 @@ class ActionKind(NamedTuple):
 
 ACTIONS = {
     "start_now": ActionKind("may start", 3.0),
+    "postpone": ActionKind("waits for its next try", 15.0),
     "release": ActionKind("is released", 15.0),
     "renew": ActionKind("gets a new task", 60.0),
     "restore": ActionKind("", 60.0),  # Recorded as ``submit`` and ``renew``.
@@ -31,6 +32,7 @@ ACTIONS = {
     "cancel": ActionKind("has a redundant task, which is cancelled", 5.0),
     "requeue": ActionKind("is requeued", 15.0),
     "move": ActionKind("is moved", 60.0),
+    "save": ActionKind("saves a checkpoint", 60.0),
     "restart": ActionKind("is restarted", RESTART_SECONDS),
 }
 
@@ -51,3 +53,6 @@ class GuardianAction(NamedTuple):
     """The nodes that the tasks stop excluding, although the guardian did not exclude them."""
     keeps_delay: bool = False
     """Whether ``start_now`` changes only the exclusions, so that the tasks still wait for Slurm's requeue delay."""
+    vacates: Sequence[str] = ()
+    """The nodes that a ``move`` leaves only if the task may use as many of the ``idle_nodes`` instead."""
+    idle_nodes: Sequence[str] = ()

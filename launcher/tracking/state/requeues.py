@@ -11,6 +11,10 @@ from launcher.tracking.state.run_state import RunState
 
 #: Limit on a group's requeues without progress.
 MAX_REQUEUES = 10
+#: Interval between the tries of a task that has failed `MAX_REQUEUES` times in a row before its launcher started.
+OUTAGE_RETRY_SECONDS = 900.0
+#: Those tries end within this time of the first failure.
+OUTAGE_TIMEOUT_SECONDS = 86400.0
 #: States of a task that failed or that Slurm terminated. CANCELLED is excluded because it is a user's decision.
 FAILED_STATES = ("FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "BOOT_FAIL", "PREEMPTED", "TIMEOUT")
 #: Minimum runtime for requeuing a task that hit its time limit. A longer task can only have missed the warning signal
@@ -56,4 +60,19 @@ def can_requeue_group(state: RunState, group: GroupStatus) -> bool:
     if group.latest_attempt.fatal_error or group.latest_attempt.ended_cleanly:
         return False
     has_run = bool(group.attempt or state.quorum.members)
-    return has_run and group.requeues < MAX_REQUEUES
+    return has_run and group.requeues < MAX_REQUEUES and _has_starts_left(state, group)
+
+
+def is_waiting_for_repair(group: GroupStatus) -> bool:
+    """Return True if a group's job script keeps failing, as when a mount or the module system is down."""
+    return len(group.latest_attempt.failed_starts) >= MAX_REQUEUES
+
+
+def _has_starts_left(state: RunState, group: GroupStatus) -> bool:
+    if not is_waiting_for_repair(group):
+        return True
+    failed_starts = group.latest_attempt.failed_starts
+    # The try after the latest requeue has just failed, so another one would follow that requeue by two intervals.
+    next_try_at = failed_starts[-1] + 2 * OUTAGE_RETRY_SECONDS
+    has_trained = state.step > 0
+    return has_trained and next_try_at < failed_starts[0] + OUTAGE_TIMEOUT_SECONDS

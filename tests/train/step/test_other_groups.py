@@ -149,10 +149,13 @@ def test_only_the_rank_that_cannot_read_fails_and_its_group_saves_nothing(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("code", "cause"),
-    [(errno.ENOENT, Cause.MISMATCH), pytest.param(errno.ESTALE, Cause.CRASH, marks=pytest.mark.release)],
+    ("code", "causes"),
+    [
+        (errno.ENOENT, [Cause.MISMATCH] * 2),
+        pytest.param(errno.ESTALE, [None, Cause.CRASH], marks=pytest.mark.release),
+    ],
 )
-def test_groups_save_and_blame_no_node_if_none_can_read(tmp_path: Path, code: int, cause: Cause) -> None:
+def test_groups_save_and_mark_no_node_as_unfit_if_none_can_read(tmp_path: Path, code: int, causes: list) -> None:
     results = run_groups(tmp_path, partial(fail_reads_of_second_rank, groups={0, 1}, code=code))
-    assert results == [[(cause, 3)] * 2] * 2
+    assert results == [[(cause, 3) for cause in causes]] * 2
     assert [step for step, _ in list_checkpoints(tmp_path / "checkpoint")] == [3]

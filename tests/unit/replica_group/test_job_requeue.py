@@ -30,7 +30,7 @@ def test_requeue_with_reservation_nodelist_or_features_excludes_node_only_if_sba
     fake_run.on("sinfo", out="main*|w0|alloc|gpu:8\nmain*|w1|idle|gpu:8\n")
     fake_run.on("sbatch", "--test-only", code=0 if is_accepted else 1)
     fake_run.on("srun")
-    assert job_requeue(run, Slurm(fake_run)).requeue("w0")
+    assert job_requeue(run, Slurm(fake_run)).requeue(["w0"])
     assert ("ExcNodeList=w0" in fake_run.calls[-1][-1]) is is_accepted
 
 
@@ -42,5 +42,5 @@ def test_job_requeue_is_marked_impossible_without_retries_if_scontrol_is_missing
     checked, unchecked = job_requeue(run, slurm), job_requeue(run, slurm)
     checked.check_job(is_requested=False)
     assert not checked.is_possible
-    assert not unchecked.requeue("w0")
+    assert not unchecked.requeue(["w0"])
     assert not unchecked.is_possible

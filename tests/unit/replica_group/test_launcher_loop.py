@@ -125,6 +125,8 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(restart_policy, "UNHEALTHY_NODE_BACKOFF_SECONDS", 0.0)
     fake_run.on("scontrol", "requeue", "50_1")
     fake_run.on("squeue")
+    fake_run.on("scontrol", "show", "job", out="JobId=50")
+    fake_run.on("sinfo", out="main*|w0|alloc|gpu:8\n")
     previous_handlers = {number: signal.getsignal(number) for number in (1, 2, 10, 12, 15)}
 
     def run_launcher(
@@ -371,7 +373,7 @@ def test_group_that_always_fails_at_same_step_is_requeued_once_and_then_given_up
     fails = fails_at_step(run, 9)
     assert run_launcher(fails, fails, fails, fails) == REQUEUE_EXIT_CODE
     run.events(1).write_text("")  # In a long run, these events would no longer be among the recent ones.
-    assert run_launcher(fails) == 1, "another node does not help"
+    assert run_launcher(fails) == 1, "the cluster has no other node"
     last = group_events(run)[-1]
     assert (last["next"], last["may_pass"], last["step"]) == ("given up", False, 9)
 

@@ -1,11 +1,12 @@
 """How long the launcher lets ranks live after it has asked them to leave, on a virtual clock."""
 
+import signal
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from launcher.common.events.event_types import CheckpointEvent
+from launcher.common.events.event_types import CheckpointEvent, LeaveEvent
 from launcher.replica_group import attempt as attempt_module
 from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.leave_requests import LeaveRequests
@@ -37,6 +38,34 @@ def test_cancelled_ranks_get_another_day_only_if_their_latest_save_fails(
     attempt = Attempt(context, 2, workload, requests)
     for number, problem in enumerate(saves, 1):
         attempt.record_event(CheckpointEvent(step=500 * number, problem=problem))
+
+    assert seconds_until_killed(attempt, monkeypatch, disk_error) // 3600 == hours
+
+
+@pytest.mark.parametrize(
+    ("groups", "events", "minutes"),
+    [
+        pytest.param(1, [CheckpointEvent(step=5), LeaveEvent(step=9)], 35, id="a slow save"),
+        pytest.param(1, [LeaveEvent(step=9), CheckpointEvent(step=9, problem=FAILED)], 1445, id="a failed save"),
+        pytest.param(1, [LeaveEvent(step=9), CheckpointEvent(step=9)], 5, id="a hang after the save"),
+        pytest.param(1, [], 5, id="a hang in the step"),
+        pytest.param(2, [LeaveEvent(step=9)], 5, id="another group has the weights"),
+    ],
+)
+def test_only_group_may_finish_its_save_when_it_moves(tmp_path, monkeypatch, groups, events, minutes):
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, saves=True, group_size=groups))
+    context = SimpleNamespace(run=run, manifest=run.manifest(), replica=0, nodes=["worker-1"])
+    requests = LeaveRequests(leave_slot=0, notice=0.0, query_end_time=lambda: None)
+    requests._on_move_signal(signal.SIGUSR1, None)
+    attempt = Attempt(context, 1, SimpleNamespace(try_signal_leave=lambda attempt, seconds: True), requests)
+    for event in events:
+        attempt.record_event(event)
+
+    assert seconds_until_killed(attempt, monkeypatch) / 60 == pytest.approx(minutes, abs=1)
+
+
+def seconds_until_killed(attempt, monkeypatch, disk_error=None):
     now = 0.0
 
     def keep_running(seconds):
@@ -50,4 +79,4 @@ def test_cancelled_ranks_get_another_day_only_if_their_latest_save_fails(
     failure = attempt._supervise(SimpleNamespace(is_fenced=False, restart_requested=False))
 
     assert failure.reason == "the ranks did not leave in time"
-    assert now // 3600 == hours
+    return now

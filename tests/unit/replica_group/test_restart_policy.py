@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
 from launcher.common.events import Event
 from launcher.common.protocol.exit_causes import Cause, Next
+from launcher.guardian.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.replica_group.attempt_progress import highest_trained_step, steps_done
 from launcher.replica_group.restart_policy import NODE_FAILURE_WINDOW_SECONDS, Decision, FailureRecord, decide
 
@@ -262,3 +264,35 @@ def test_failure_after_node_count_change_requeues_with_previous_count_instead_of
     assert decision_after(replace(mistake, checkpoint_nodes=8), mistake).next is Next.NEVER, (
         "the error also occurs with the previous node count"
     )
+
+
+# -- Outages ----------------------------------------------------------------------------------
+
+
+def pauses_during_outage(queue_seconds: float, **facts: bool) -> list[float]:
+    """Return the pause before each requeue while the health check fails on every node."""
+    history: list[FailureRecord] = []
+    t = 0.0
+    while True:
+        failure = failure_record(t, step=0, host=f"w{len(history)}", cause=Cause.UNFIT_NODE)
+        decision = decide(history, failure, 3, 10, **facts)
+        if decision.next is Next.NEVER:
+            return [later.t - earlier.t - queue_seconds for earlier, later in pairwise([*history, failure])]
+        history.append(replace(failure, next=decision.next))
+        t += decision.pause + queue_seconds
+
+
+@pytest.mark.parametrize("queue_seconds", [1.0, 10.0, 125.0])
+def test_ten_requeues_outlast_an_outage_of_half_an_hour_and_the_first_three_are_quick(queue_seconds: float) -> None:
+    pauses = pauses_during_outage(queue_seconds)
+    assert len(pauses) == 10
+    assert pauses[:3] == [0.0, 2.0, 10.0]
+    assert sum(pauses) + 10 * queue_seconds > 1800
+    assert max(pauses) < STUCK_TASK_TIMEOUT_SECONDS
+
+
+@pytest.mark.parametrize(
+    ("queue_seconds", "facts"), [(1.0, {"run_has_trained": False}), (1.0, {"has_other_nodes": False}), (600.0, {})]
+)
+def test_requeues_are_not_spaced_out_for_a_new_run_a_local_run_or_a_long_queue(queue_seconds, facts) -> None:
+    assert max(pauses_during_outage(queue_seconds, **facts)) == 30.0

@@ -17,9 +17,9 @@ from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 
-@pytest.mark.parametrize(("disk_error", "failed_node"), [("", "w1"), ("No space left on device", "")])
+@pytest.mark.parametrize(("disk_error", "failed_nodes"), [("", ("w1",)), ("No space left on device", ())])
 def test_launcher_that_cannot_claim_an_attempt_blames_its_node_unless_the_disk_is_full(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk_error: str, failed_node: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk_error: str, failed_nodes: tuple[str, ...]
 ) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.path.mkdir(parents=True)
@@ -49,4 +49,4 @@ def test_launcher_that_cannot_claim_an_attempt_blames_its_node_unless_the_disk_i
 
     assert launcher.run() == TaskExit(REQUEUE_EXIT_CODE)
     (request,) = requeuer.requeue.call_args.args
-    assert request.failed_node == failed_node
+    assert tuple(request.failed_nodes) == failed_nodes

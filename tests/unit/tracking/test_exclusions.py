@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from launcher.common.protocol.exit_causes import WRONG_RESULTS
 from launcher.guardian.guardian_rules import required_actions
 from launcher.slurm.slurm_records import Node
-from launcher.tracking.exclusions import losses_by_node, nodes_to_avoid
+from launcher.tracking.exclusions import find_free_nodes, losses_by_node, nodes_to_avoid
 from launcher.tracking.state.run_state import RunState
 from launcher.tracking.state.snapshot import ClusterStatus, Snapshot
 from tests.support.events import (
@@ -204,3 +205,37 @@ def test_plain_command_does_not_retry_a_node_on_which_another_crash_would_end_th
     add_event(state, 100.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_event(state, 111.0, "exit", 0, attempt=1, code=1, reason="CUDA error", next="requeued")
     assert exclusions_after_waiting(state, 310) == ["w0"]
+
+
+def test_free_nodes_include_only_available_nodes_with_same_partition_and_enough_gpus() -> None:
+    nodes = [
+        Node(name="used", state="alloc", gpus=8, partitions=("a",)),
+        Node(name="free", state="idle~", gpus=8, partitions=("a", "b")),
+        Node(name="drained", state="drain", gpus=8, partitions=("a",)),
+        Node(name="small", state="idle", gpus=4, partitions=("a",)),
+        Node(name="elsewhere", state="idle", gpus=8, partitions=("b",)),
+        Node(name="half", state="mix", gpus=8, partitions=("a",)),
+    ]
+    find = partial(find_free_nodes, nodes, is_reserved=False)
+    assert find(["used"], [], ["idle"]) == ["free"]
+    assert find(["used"], [], ["idle", "mix"]) == ["free", "half"], "a single-GPU group can share a node"
+    assert find(["used"], ["free"], ["idle"]) == []
+    assert find(["gone"], [], ["idle"]) is None
+
+
+def test_free_nodes_in_a_reservation_include_only_reserved_nodes() -> None:
+    nodes = [
+        Node(name="used", state="alloc", gpus=8, partitions=("a",)),
+        Node(name="reserved", state="resv", gpus=8, partitions=("a",)),
+        Node(name="of others", state="idle", gpus=8, partitions=("a",)),
+    ]
+    assert find_free_nodes(nodes, ["used"], [], ["idle", "resv"], is_reserved=True) == ["reserved"]
+    assert find_free_nodes(nodes, ["used"], ["reserved"], ["idle", "resv"], is_reserved=True) == []
+
+
+def test_only_group_avoids_all_of_its_nodes_after_a_nan_but_blames_none_for_later_runs() -> None:
+    state = training_state(1, nodes=["w0", "w1"])
+    add_event(state, 111.0, "exit", 0, attempt=1, code=1, reason="NaN", cause="DIVERGES", next="requeued", node="w1")
+    snapshot = Snapshot(state=state, now=112.0, slurm=ClusterStatus(112.0, nodes=slurm_nodes(4)))
+    assert nodes_to_avoid(snapshot, state.groups[0]) == ["w0", "w1"]
+    assert state.nodes.failures == []

@@ -183,6 +183,9 @@ def _attribute_failure(state: RunState, group: GroupStatus, event: ExitEvent, in
         has_reached_node = exit_info.cause is not Cause.UNKNOWN  # Slurm may have rejected the step.
         if needed := event.needs_nodes:  # The checkpoint caused the failure, not the node.
             group.required_nodes = needed
+        elif is_requeued and exit_info.cause is Cause.DIVERGES:  # The GPU may be in any node, or not at fault at all.
+            for suspect in group.nodes:
+                state.nodes.avoid_after_failure(suspect, event.t)
         elif is_requeued and has_reached_node and not is_drill:
             state.nodes.avoid_after_failure(node, event.t)
             if _implicates_node(state, group):
@@ -274,7 +277,7 @@ def on_guardian_action(state: RunState, group: GroupStatus, event: ActionEvent) 
     if action == "restart":
         group.latest_attempt.restart_ordered_at = min(event.t, group.latest_attempt.restart_pending_since)
     if action == "requeue":
-        group.requeues += 1
+        _count_requeue(group, event.t)
         _record_own_requeue(state, group, event.t)
         _blame_lost_launcher(state, group)
     if action in ("requeue", "cancel", "move"):
@@ -296,6 +299,14 @@ def on_guardian_action(state: RunState, group: GroupStatus, event: ActionEvent) 
             f"`{LAUNCHER} cancel {manifest.cli_argument}`"
         )
     return text
+
+
+def _count_requeue(group: GroupStatus, t: float) -> None:
+    has_launched = group.state not in (GroupState.PENDING, GroupState.REQUEUED)
+    if has_launched:
+        group.requeues += 1
+    else:
+        group.latest_attempt.failed_starts.append(t)
 
 
 def _blame_lost_launcher(state: RunState, group: GroupStatus) -> None:
