@@ -6,8 +6,8 @@ import json
 import re
 import time
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -20,8 +20,8 @@ from launcher.jobs import runs, scale
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm import new_tasks
 from launcher.slurm.commands import Slurm
-from launcher.slurm.slurm_records import Node
 from launcher.tracking.watcher import load_run_state
+from tests.support.events import add_event, training_state, with_manifest
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 from tests.support.runs import MANIFEST
@@ -226,32 +226,6 @@ def test_scale_rejects_growing_a_custom_script_run_beyond_its_initial_group_coun
         scale.scale(run, 3, Slurm(fake_run), {}, print)
 
 
-def test_free_node_count_includes_only_available_nodes_with_same_partition_and_enough_gpus() -> None:
-    nodes = [
-        Node(name="used", state="alloc", gpus=8, partitions=("a",)),
-        Node(name="free", state="idle~", gpus=8, partitions=("a", "b")),
-        Node(name="drained", state="drain", gpus=8, partitions=("a",)),
-        Node(name="small", state="idle", gpus=4, partitions=("a",)),
-        Node(name="elsewhere", state="idle", gpus=8, partitions=("b",)),
-        Node(name="half", state="mix", gpus=8, partitions=("a",)),
-    ]
-    count = partial(scale._count_free_nodes, nodes, is_reserved=False)
-    assert count(["used"], [], ["idle"]) == 1
-    assert count(["used"], [], ["idle", "mix"]) == 2, "a single-GPU group can share a node"
-    assert count(["used"], ["free"], ["idle"]) == 0
-    assert count(["gone"], [], ["idle"]) is None
-
-
-def test_free_node_count_in_a_reservation_includes_only_reserved_nodes() -> None:
-    nodes = [
-        Node(name="used", state="alloc", gpus=8, partitions=("a",)),
-        Node(name="reserved", state="resv", gpus=8, partitions=("a",)),
-        Node(name="of others", state="idle", gpus=8, partitions=("a",)),
-    ]
-    assert scale._count_free_nodes(nodes, ["used"], [], ["idle", "resv"], is_reserved=True) == 1
-    assert scale._count_free_nodes(nodes, ["used"], ["reserved"], ["idle", "resv"], is_reserved=True) == 0
-
-
 def test_scale_up_does_not_resubmit_a_group_that_is_being_requeued(
     failed_run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -259,3 +233,24 @@ def test_scale_up_does_not_resubmit_a_group_that_is_being_requeued(
     replace_sleep(monkeypatch, lambda seconds: set_task_states(fake_run, "PENDING"))
     scale.scale(failed_run, 2, Slurm(fake_run), {}, print)
     assert ["--array=1" in call for call in calls_of(fake_run, "sbatch")] == [True]
+
+
+@pytest.mark.parametrize(
+    ("size", "saves", "problem", "error"),
+    [
+        (1, True, "", ""),
+        (1, False, "", "would lose its steps"),
+        (1, True, "No space left on device", "its latest checkpoint was not saved"),
+        (2, True, "", "no second replica group is training"),
+    ],
+)
+def test_only_training_group_may_move_only_if_the_run_has_one_group_that_saves(
+    run: RunDir, fake_run: FakeRun, size: int, saves: bool, problem: str, error: str
+) -> None:
+    state = with_manifest(training_state(1), saves=saves)
+    state.target_group_count = size
+    add_event(state, 111.0, "checkpoint", 0, attempt=1, step=20, problem=problem)
+    set_task_states(fake_run, "RUNNING")
+    fake_run.on("sinfo", out="main*|w0|alloc|gpu:8\nmain*|w1|idle|gpu:8\n")
+    with pytest.raises(UsageError, match=error) if error else nullcontext():
+        assert scale._nodes_to_vacate(run, state, [], Slurm(fake_run)) == ["w0"]
