@@ -36,6 +36,7 @@ register_train_spec("mine", replace(spec, model_args={"tiny": sizes}))
 def end_task(step):
     folder = pathlib.Path(step.config.job.dump_folder)
     if step.step == 5 and not (folder / "restart").exists():
+        (folder / f"waiting-{os.getpid()}").touch()
         while not (folder / "restart").exists():
             time.sleep(0.1)
         parents = psutil.Process().parents()
@@ -60,6 +61,7 @@ def start(workspace, tmp_path):
         terminals.append(terminal := Terminal(shell, tmp_path / "terminal", *options, "--", *flags, *model))
         run = terminal.run()
         eventually(lambda: run.saved_step() == 4 and len(events(run, "commit")) >= 5 * groups, 150, "step 5")
+        eventually(lambda: len(list(run.path.glob("waiting-*"))) == groups, 60, "the callbacks wait")
         return terminal, run
 
     yield start_run

@@ -158,7 +158,7 @@ def test_corrected_config_applies_and_a_task_with_another_learning_rate_exits(st
 
     assert "mine.toml changed after sbatch" in status["plan_notes"][0]
     assert sorted(cluster.job(str(run.array_job_id)).split()) == ["COMPLETED", "FAILED"]
-    assert "one array per experiment" in json.dumps(status)
+    assert "arguments_differ" in [finding["kind"] for finding in status["findings"]]
 
 
 def test_sweep_over_one_file_trains_only_its_last_job(start_cluster: StartCluster) -> None:

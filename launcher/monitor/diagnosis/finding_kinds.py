@@ -42,7 +42,7 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     ),
     "arguments_differ": FindingKind(
         "warning",
-        "The tasks of one array gave your training script different arguments",
+        "The job script gave the tasks of one array different training arguments",
         "Yes, with the arguments of one task",
         "For a sweep, run `sbatch` once per experiment",
     ),
