@@ -35,6 +35,24 @@ def test_after_requeue_command_reuses_run_of_most_similar_earlier_command_unless
     assert [claim_run(outputs, "5", line.split(), "1").name for line in after] == expected
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        (["t.py --lr 0.1", "t.py --lr 0.2"], ["t.py --lr 0.2", "t.py --lr 0.3"], ["tft-5-2", "tft-5-3"]),
+        (["t.py a1 one", "t.py a1 two"], ["t.py b2 one", "t.py b2 two"], ["tft-5", "tft-5-2"]),
+        (["t.py --lr 0.1", "t.py --lr 0.2"], ["t.py --lr 0.2", "t.py --lr 0.1"], ["tft-5-2", "tft-5"]),
+    ],
+    ids=["a loop skips finished work", "two stages get another address", "background commands change their order"],
+)
+def test_after_requeue_finished_run_that_script_has_passed_goes_only_to_its_own_command(
+    tmp_path: Path, before: list[str], after: list[str], expected: list[str]
+) -> None:
+    outputs = Outputs(tmp_path)
+    first, _ = [claim_run(outputs, "5", line.split(), "0") for line in before]
+    first.finished.touch()
+    assert [claim_run(outputs, "5", line.split(), "1").name for line in after] == expected
+
+
 def test_launcher_run_outputs_default_to_slurm_submit_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,7 +91,7 @@ def test_launcher_run_directory_is_found_from_both_submit_directory_and_working_
 
     for count in "01":
         job = {"SLURM_JOB_ID": "5", "SLURM_SUBMIT_DIR": str(tmp_path), "SLURM_RESTART_COUNT": count}
-        assert "--hooks observe" in launcher(code, "run", "/bin/true", **job).stderr
+        assert launcher(code, "run", "/bin/true", **job).returncode == 0
 
     for folder in tmp_path, code:
         assert [run.path.resolve() for run in Outputs(folder / "outputs").runs()] == [
