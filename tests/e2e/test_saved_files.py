@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.extras.hooks.saved_files import SAVED_SUFFIX, TEMP_LIST_SUFFIX, read_record
+from launcher.extras.hooks.saved_files import SAVED_SUFFIX
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
@@ -64,13 +64,13 @@ def test_launcher_does_not_alter_checkpoint_that_user_script_saves_on_cancel(
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_command_that_restarts_from_scratch_raises_started_over_alert_and_finishes(
+def test_command_that_restarts_from_scratch_stops_before_it_overwrites_its_checkpoint(
     workspace: Workspace, tmp_path: Path
 ) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out forget")
-    assert terminal.wait_for_exit(200) == 0, terminal.text
+    assert terminal.wait_for_exit(200) != 0, terminal.text
     assert first_steps(tmp_path) == [1, 1]
-    assert "started_over" in terminal.text
+    assert f"the script did not load {tmp_path}/out/last.pt (step 10)" in terminal.text
 
 
 @pytest.mark.release
@@ -81,7 +81,5 @@ def test_hooks_in_observe_mode_record_checkpoint_without_replacing_files(workspa
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--hooks=observe", "--", *command)
     assert terminal.wait_for_exit(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 11]
-    records = [read_record(path) for path in terminal.run().path.glob(f"ranks/*/*{SAVED_SUFFIX}")]
-    assert records
-    assert all(record.read_only for record in records)
-    assert not [*terminal.run().path.glob(f"ranks/*/*{TEMP_LIST_SUFFIX}")], "no file was replaced"
+    assert [*terminal.run().path.glob(f"ranks/*/*{SAVED_SUFFIX}")]
+    assert "last.pt in place" in terminal.run().log(0, "out").read_text(), "no file was replaced"

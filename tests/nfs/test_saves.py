@@ -1,4 +1,4 @@
-"""On NFS, the hooks never change what another node reads, and an interrupted save is rolled back for all nodes."""
+"""On NFS, the hooks never change what another node reads, and they stop a restart from shards of two steps."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def test_checkpoint_just_saved_on_nfs_loads_on_both_nodes(cluster: NfsCluster) -
     loads = re.findall(r"rank \d, .*: saved (\d+), loaded (\d+)", log)
     assert len(loads) == 2 * 4 * 3, log
     assert all(saved == loaded for saved, loaded in loads), log
-    assert "not protected" not in log
+    assert "last.pt in place" in log
 
 
-@pytest.mark.parametrize("failure", ["0 before dies", "1 during raises"])
-def test_both_nfs_clients_resume_from_checkpoint_before_interrupted_save(cluster: NfsCluster, failure: str) -> None:
-    log = run_on_two_nodes(cluster, f"trainers/overwrites_shards.py {failure}")
+def test_restart_from_shards_of_two_steps_stops_on_nfs(cluster: NfsCluster) -> None:
+    log = run_on_two_nodes(cluster, "trainers/overwrites_shards.py 0 before dies")
 
-    assert sorted(re.findall(r"rank (\d) resumed from step (\d+)", log)) == [("0", "10"), ("1", "10")], log
+    assert "every attempt would find the same files" in log, log
+    assert "trained a step" not in log
 
 
 def test_atomic_save_hooks_on_nfs_lose_no_files_and_cause_no_extra_stale_reads_on_second_node(

@@ -122,12 +122,10 @@ for step in range(1, 9):
 
 
 @pytest.mark.parametrize(
-    ("prefix", "outcome"),
-    [("exec", "^loaded steps 4 4"), ("", "^EOFError|^RuntimeError|^OSError")],
-    ids=["the launcher rolls the save back", "Slurm kills the launcher together with the job script"],
+    "prefix", ["exec", ""], ids=["the launcher cleans up", "Slurm kills the launcher together with the job script"]
 )
 def test_new_job_never_loads_two_steps_after_scancel_inside_save_on_another_node(
-    start_cluster: StartCluster, prefix: str, outcome: str
+    start_cluster: StartCluster, prefix: str
 ) -> None:
     cluster = start_cluster(accounting=False, KillWait=30)
     cluster.put("blocks.py", BLOCKS_IN_SAVE)
@@ -140,5 +138,5 @@ def test_new_job_never_loads_two_steps_after_scancel_inside_save_on_another_node
     cluster.wait_for_state(job, "CANCELLED")
 
     output = cluster.run("cd; python blocks.py", code=None)
-    assert re.search(f"(?m){outcome}|^loaded steps 4 4", output), output + log.read_text()
+    assert re.search("(?m)^(EOFError|RuntimeError|OSError)", output), output + log.read_text()
     assert not [*cluster.home.glob(".launcher-*")]

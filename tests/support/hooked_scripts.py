@@ -10,8 +10,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from launcher.common.events import read_events
+from launcher.extras.hooks.atomic_write import TEMP_PREFIX
 from launcher.extras.hooks.hook_config import HOOKS_VARIABLE
-from launcher.extras.hooks.saved_files import SaveRecord
+from launcher.extras.hooks.resume_guard import ResumeGuard
+from launcher.extras.hooks.saved_files import SaveRecord, file_identity
 from launcher.extras.hooks.script_saves import SaveTracker
 from launcher.extras.own_command.processes.argv_and_env import HOOKS_SITE_DIR
 from launcher.extras.own_command.saves import interrupted_save, saved_checkpoints
@@ -76,8 +79,15 @@ for step in range(1, 6):
         save(step)
 """
 FULL_STATE = '{"weight": torch.Weight(step), "model": {}, "optimizer": {"param_groups": []}}'
+MODEL = '{"weight": torch.Weight(step)}'
+MOMENTS = '{"weight": torch.Weight(step), "param_groups": []}'
 #: The variables that the launcher passes to the hooks.
 HOOK_VARIABLES = {"TFT_REPLICA": "0", "TFT_ATTEMPT": "1", "TFT_HOST": "vm", "TFT_JOB": "", "TFT_RUN_BEGAN": "1.0"}
+
+
+def saving(*lines: str) -> str:
+    """Return a script that runs ``lines`` after steps 2 and 4. ``dies(step)`` kills it at step 4."""
+    return "def save(step):\n" + "".join(f"    {line}\n" for line in lines) + TRAINING_LOOP
 
 
 class HookedScript:
@@ -129,12 +139,14 @@ class HookedScript:
         return result.returncode
 
     def resolve_open_saves(self) -> None:
+        """Do the launcher's work after an attempt, and check that it changes none of the script's files."""
+        before = self.user_files()
         interrupted_save.resolve_open_saves(self.run, 0, self.attempt + 1, self.attempt)
+        assert self.user_files() == before
+        assert not [*self.folder.rglob(f"{TEMP_PREFIX}*")]
 
     def finalize_saves(self, *, has_finished: bool = False) -> None:
-        if has_finished:
-            interrupted_save.commit_open_saves(self.run, 0, self.attempt)
-        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, is_sole_writer=True, has_finished=has_finished)
+        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, has_finished=has_finished)
 
     def latest_save(self) -> SaveRecord:
         return saved_checkpoints.latest_save(self.run, 0, self.attempt + 1)
@@ -147,10 +159,21 @@ class HookedScript:
         )
         return int(result.stdout)
 
-    def bytes_on_disk(self) -> int:
-        """Return the total size of the checkpoint files, counting hard links to the same file once."""
-        files = {path.stat().st_ino: path.stat().st_size for path in self.folder.rglob("*.pt") if path.is_file()}
-        return sum(size for size in files.values() if size >= 4000)
+    def user_files(self) -> dict[str, tuple[str, int]]:
+        """Return the identity and link count of the script's files, without the hooks' temporary ones."""
+        paths = [
+            path for path in self.folder.rglob("*") if not path.is_dir() and not path.is_relative_to(self.run.path)
+        ]
+        return {
+            str(path): (file_identity(str(path)), path.lstat().st_nlink)
+            for path in paths
+            if TEMP_PREFIX not in str(path)
+        }
+
+    def alerted_paths(self) -> list[str]:
+        """Return the relative paths in the ``incomplete`` events."""
+        events = read_events(self.run.events(0).read_bytes()) if self.run.events(0).exists() else []
+        return [os.path.relpath(event.get("what"), self.folder) for event in events if event.kind == "incomplete"]
 
 
 def save_tracker_after_one_step(folder: Path) -> SaveTracker:
@@ -158,7 +181,7 @@ def save_tracker_after_one_step(folder: Path) -> SaveTracker:
     env = {"TFT_RANKS": f"{folder}/ranks/0.1", "RANK": "0", "TFT_REPLICA": "0", "TFT_ATTEMPT": "1"}
     os.makedirs(env["TFT_RANKS"])
     steps: Any = SimpleNamespace(after_step=[], local_step=1, backward_passes=0, global_step=1, weight_bytes=0)
-    tracker = SaveTracker(lambda *_, **__: None, env, steps, lambda: True)
+    tracker = SaveTracker(lambda *_, **__: None, env, steps, ResumeGuard(lambda _: None, env, steps), lambda: True)
     tracker._on_step()
     return tracker
 

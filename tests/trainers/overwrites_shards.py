@@ -31,6 +31,10 @@ model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.Adam(model.parameters())
 if os.environ.get("SLURM_RESTART_COUNT"):
     print(f"rank {rank} resumed from step {torch.load(path)['step']}\n", end="", flush=True)
+    model(torch.ones(64)).sum().backward()
+    optimizer.step()
+    dist.barrier()
+    print("trained a step")
     sys.exit()
 
 for step in range(1, 16):

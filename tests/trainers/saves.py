@@ -3,7 +3,7 @@
     python saves.py FOLDER [kill|crash|forget]
 
 With ``kill``, the first attempt is killed during its second write of last.pt. With ``crash``, it raises an exception
-after that write. ``forget`` is like ``kill``, but no attempt loads a checkpoint.
+after that write. ``forget`` is like ``crash``, but no attempt loads a checkpoint.
 """
 
 import hashlib
@@ -45,10 +45,10 @@ for step in range(first_step, 16 if failure else 2000):
         torch.save(model.state_dict(), f"{folder}/best.pt")
     if step % 5 == 0 or stop_requests:
         state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
-        if step == 10 and is_first_attempt and failure in ("kill", "forget"):
+        if step == 10 and is_first_attempt and failure == "kill":
             state["more"] = KillsWhenPickled()
         torch.save(state, f"{folder}/last.pt")
-        if step == 10 and is_first_attempt and failure == "crash":
+        if step == 10 and is_first_attempt and failure in ("crash", "forget"):
             raise ValueError("no such metric")
     if stop_requests:
         with open(f"{folder}/last.pt", "rb") as last, open(f"{folder}/digest", "w") as digest:

@@ -89,6 +89,7 @@ CAUSES_WITH_DETAIL = {
     Cause.NOT_FINITE,
     Cause.DIVERGES,
     Cause.MISMATCH,
+    Cause.UNSAFE_RESUME,
 }
 #: Causes that produce no event when they occur. Such an incident starts no later than the group's last commit.
 SILENT_CAUSES = {Cause.HANG, Cause.NODE_UNREACHABLE}

@@ -25,6 +25,7 @@ HOOKS = {
         "torch.distributed.checkpoint.state_dict_saver",
         "torchft.manager",
         "transformers.trainer_callback",
+        "transformers.trainer_utils",
         "safetensors.torch",
     ),
 }

@@ -6,21 +6,22 @@ Each script saves in a common way, and is killed and restarted until it finishes
 files: bare, and with the kit (the hooks, plus the launcher's work between attempts). Both runs are killed after the
 same number of the script's file operations. The rules are:
 
-(a) NO HARM    Each file that is complete in the bare run exists with the kit, with the same bytes.
-               No other file has reappeared. The only exception is a kill *inside the script's `save`
-               function*, or while a thread or process is saving. Then that save's changes may be rolled back. So may a
-               save that omits the optimizer, which looks exactly like one that was killed before the optimizer.
-(b) VALUE      If a checkpoint was ever complete, the next attempt loads a complete one, of one step, that is no older.
-(c) NO TRACE   After each attempt, the user's directory contains no file or directory of the kit.
+(a) NO HARM    The kit's run has the same files as the bare run, with the same bytes. Only a file that the bare run left
+               half-written may instead have its previous version, or be absent if it had none.
+(b) ONE STEP   No attempt trains on a model and an optimizer state of different steps, and no attempt is stopped
+               that loaded both from the same step. The hooks cannot ensure that after another program, such as `cp`,
+               has changed the files.
 
-(d) READERS    With `--second-node`, a reader on another node sees, at every step, the current file or what it sees in the
+Two options add a rule:
+
+(c) READERS    With `--second-node`, a reader on another node sees, at every step, the current file or what it sees in the
                bare run. Set TMPDIR to a shared directory, and start `tests/nfs/read_files.py` on that node.
-
-(e) ROOM       With `--site full-disk`, nothing is killed, and the disk has little more room than the bare run needs. The
-               script finishes with the kit, and leaves the same files. Scripts that save with `cp` or forks are skipped.
+(d) ROOM       With `--site full-disk`, nothing is killed, and the disk has little more room than the bare run needs. The
+               script finishes with the kit, and leaves the same files.
 
 With `--site scratch`, the script's directory is on another file system than the run's. With `--site stop-signal`, the
-first kill stops the launcher too, as `scancel` does, and a new run continues without the old one's records.
+first kill stops the launcher too, as `scancel` does. A new run then continues without the old one's records, so it
+must keep rule (b) only where the bare script would.
 
 With `--hooks observe`, no difference at all is allowed: not in partial files, and not in the number of hard links.
 
@@ -88,12 +89,13 @@ class Optimizer:
         self.model, self.counts, self.loaded = model, counts, None
         self.param_groups, self.state = [{"params": [model]}], {}
     def step(self):
-        stage.on_step(self.model.at, self.loaded)
+        began = self.model.at, self.loaded
+        stage.on_step()
         [hook(self, (), {}) for hook in before]
         self.model.at += 1
         if self.counts: self.state = {0: {"step": self.model.at}}
         [hook(self, (), {}) for hook in after]
-        stage.after_step()
+        stage.after_step(began)
     def state_dict(self): return {"state": {0: {"step": self.model.at}}, "param_groups": [{"at": self.model.at}]}
     def load_state_dict(self, state):
         self.loaded = state["param_groups"][0]["at"]
@@ -106,12 +108,11 @@ def packed(what):
     return memory.getvalue()
 
 def save(what, f):
-    with stage.saving():
-        if isinstance(f, (str, os.PathLike)):  # C++ writes it, and Python reports no event
-            with stage.quiet(os.fspath(f)) as file:
-                file.write(packed(what))
-        else:
-            f.write(packed(what))
+    if isinstance(f, (str, os.PathLike)):  # C++ writes it, and Python reports no event
+        with stage.quiet(os.fspath(f)) as file:
+            file.write(packed(what))
+    else:
+        f.write(packed(what))
 
 def load(f):
     with (open(f, "rb") if isinstance(f, (str, os.PathLike)) else contextlib.nullcontext(f)) as file:
@@ -137,12 +138,11 @@ register_optimizer_step_pre_hook, register_optimizer_step_post_hook = torch.befo
     "torch/distributed/checkpoint/state_dict_saver.py": """
 import os, stage, torch
 def save(state_dict, *, checkpoint_id):
-    with stage.saving():
-        stage.os.makedirs(checkpoint_id, exist_ok=True)
-        for name, part in state_dict.items():
-            with stage.open(f"{checkpoint_id}/__{name}_0.distcp", "wb") as file:
-                torch.save(part, file)
-        write_list(checkpoint_id)
+    stage.os.makedirs(checkpoint_id, exist_ok=True)
+    for name, part in state_dict.items():
+        with stage.open(f"{checkpoint_id}/__{name}_0.distcp", "wb") as file:
+            torch.save(part, file)
+    write_list(checkpoint_id)
 def write_list(folder):
     with stage.open(f"{folder}/.metadata.tmp", "wb") as file:
         file.write(b"param_groups")
@@ -156,7 +156,7 @@ def finish(folder):
 import json, os, stage
 def save_file(tensors, filename):
     head = json.dumps({"weight": {"data_offsets": [0, 7600], "at": tensors["weight"]}}).encode()
-    with stage.saving(), stage.quiet(os.fspath(filename)) as file:
+    with stage.quiet(os.fspath(filename)) as file:
         file.write(len(head).to_bytes(8, "little") + head + bytes(7600))
 def load_file(filename):
     with open(filename, "rb") as file:
@@ -201,7 +201,6 @@ def finish(step):
         file.write(f"step-{step}")
 """
 ALL = '{"model": weights, "optimizer": moments, "step": step}'
-EVALUATIONS = {"": "", "briefly": "evaluate(2.0)", "for long": "evaluate(1000.0)"}
 #: The ways in which scripts differ. The first choice is the simplest.
 CHOICES: dict[str, list[Any]] = {
     "layout": ["file", "parts", "numbers", "pairs", "folders", "dcp"],
@@ -215,7 +214,7 @@ CHOICES: dict[str, list[Any]] = {
     "best": ["", "rename", "copy", "cp", "weights", "all"],
     "thread": ["", "thread", "pool"],
     "forks": [False, True],  # Child processes write the checkpoint while training continues.
-    "evaluates": ["", "briefly", "for long"],
+    "evaluates": [False, True],
     "logs": ["", "append", "metrics", "history", "losses"],
     "exports": [False, True],
     "flag": [False, True],  # Resumes only from the `{checkpoint}` flag.
@@ -417,7 +416,7 @@ def render_script(plan: dict[str, Any], steps: int) -> str:
     loop += [log[plan["logs"]]] if plan["logs"] else []
     loop.append(f"if step % {plan['every']} == 0:\n" + textwrap.indent(call, "    "))
     if plan["evaluates"]:
-        loop.append(EVALUATIONS[plan["evaluates"]])
+        loop.append("evaluate()")
     if best := plan["best"]:
         best_code = {
             "rename": 'os.replace("last.pt", "best.pt")',
@@ -465,24 +464,8 @@ def render_script(plan: dict[str, Any], steps: int) -> str:
 # -- One attempt -------------------------------------------------------------------------------------
 
 
-class ShiftedClock:
-    """A replacement for the `time` module whose clocks can be moved forward."""
-
-    seconds = 0.0
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(time, name)
-
-    def time(self) -> float:
-        return time.time() + self.seconds
-
-    def monotonic(self) -> float:
-        return time.monotonic() + self.seconds
-
-
-CLOCK = ShiftedClock()
-#: Log files, which are always written in place.
-LOGS = {"log.txt", "metrics.json", "history.pkl"}
+#: Starts the error of an attempt that the hooks stopped.
+STOPPED = "stopped: "
 libc = ctypes.CDLL(None, use_errno=True)
 #: The directory of the fake libraries and the scripts.
 LIBRARY = tempfile.mkdtemp(prefix="no-harm-")
@@ -509,6 +492,7 @@ class ChunkedFile(io.BufferedWriter):
     def close(self) -> None:
         super().close()
         self._stage.partial_files.discard(self._path)
+        self._stage.note_complete_files()
 
 
 class QueueWorker:
@@ -614,7 +598,7 @@ SECOND_NODE: SecondNode | None = None
 
 
 def stale_reads(bare: list[dict[str, Any]], with_kit: list[dict[str, Any]]) -> Iterator[str]:
-    """Check rule (d). Each argument has one result of `SecondNode.read` for each step."""
+    """Check rule (c). Each argument has one result of `SecondNode.read` for each step."""
     was_missing = set[str]()  # A node may cache that a file is missing, with or without the kit.
     for step, (bare_reads, reads) in enumerate(zip(bare, with_kit, strict=False)):
         for path, (current, seen) in sorted(reads.items()):
@@ -628,38 +612,24 @@ class Stage:
     """Runs with a script, counts its file operations, and kills it after a given number.
 
     The embedded libraries import this object as the module ``stage``. For a bare script, it takes a snapshot of the
-    directory at the kill point and records whether a save was in progress.
+    directory at the kill point.
     """
 
     pickle = pickle
 
-    def __init__(
-        self,
-        send: Any,
-        turns: Turns,
-        *,
-        dies_at: int,
-        in_kit: int,
-        is_bare: bool,
-        poll_steps: set[int],
-        request_poll: Any,
-    ) -> None:
+    def __init__(self, send: Any, turns: Turns, *, dies_at: int, in_kit: int, is_bare: bool) -> None:
         self.turns = turns
         self.send, self.dies_at, self.in_kit, self.is_bare = send, dies_at, in_kit, is_bare
-        self.poll_steps, self.request_poll = poll_steps, request_poll
-        self.count = self.kit_count = self.depth = self.steps = 0
+        self.count = self.kit_count = 0
         self.trace = list[str]()
         self.reads = list[dict[str, Any]]()
-        self.versions: dict[str, list[bytes]] = {}
         self.tree: str | None = ""
-        self.touched, self.partial_files = set[str](), set[str]()
-        self.before = self.at_step = snapshot() if is_bare else {}
-        self.former: list[dict[str, Any]] = []
-        """Snapshots from before a thread's save: at the preceding step, and before another thread's save."""
+        self.partial_files = set[str]()
+        self.complete = snapshot() if is_bare else {}
+        """The current files, except that each half-written one has its previous version or is absent."""
         self.first_step: tuple[Any, Any] | None = None
         self.result: dict[str, Any] = {}
-        self.shell = self.has_joined = self.has_fork = False
-        self.script_thread = threading.get_ident()
+        self.has_fork = False
         self.threads, self.started = list[threading.Thread](), list[threading.Thread]()
         self.join = threading.Thread.join
         self.turn = threading.Condition()
@@ -686,18 +656,8 @@ class Stage:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
         return ChunkedFile(self, io.FileIO(number, "w"), path)
 
-    @contextlib.contextmanager
-    def saving(self) -> Any:
-        self.depth += 1
-        try:
-            yield
-        finally:
-            self.depth -= 1
-
     def write_in_fork(self, folder: str, state: dict[str, Any]) -> None:
         """Have another process write a checkpoint, as Megatron does: each tensor by a call of `torch.save`."""
-        if not self.alive:
-            self.former = [self.at_step]
         self.has_fork = True
         if not (pid := os.fork()):
             self.point = lambda what, *paths: None  # type: ignore[method-assign]
@@ -708,43 +668,22 @@ class Stage:
         os.waitpid(pid, 0)
         self.point("fork", folder)
 
-    def evaluate(self, seconds: float) -> None:
-        """Simulate a period without writes. After a long period, even a partial save is final."""
+    def evaluate(self) -> None:
+        """Simulate a period without writes."""
         self.point("evaluate")
         self._barrier()
-        if not self.alive:
-            if seconds > 100.0:
-                self._reset_changes()
-            if not self.is_bare:
-                self.request_poll(seconds)
-        self._barrier()
-        self.point("evaluate")
 
-    def _reset_changes(self) -> None:
-        """Reset the tracked changes, because no save is in progress."""
-        if self.result and not self.in_kit:
-            self.end()
-        self.before = snapshot() if self.is_bare else {}
-        self.touched, self.versions, self.shell, self.former = set(), {}, False, []
-
-    def on_step(self, at: int, loaded: Any) -> None:
+    def on_step(self) -> None:
         """Record that the script is about to take a step."""
-        self.first_step = self.first_step or (at, loaded)
         self._let_threads_run(once=True)
-        self.steps += 1
         if SECOND_NODE and not self.alive:
             self.reads.append(SECOND_NODE.read())
         self.point("step")  # A kill at this point precedes the step.
         self._barrier()
-        if self.is_bare:
-            self.at_step = snapshot()
-        if not self.alive:
-            self._reset_changes()
-        self._barrier()
-        if self.steps in self.poll_steps and not self.is_bare:
-            self.request_poll(0.0)
 
-    def after_step(self) -> None:
+    def after_step(self, began: tuple[int, Any]) -> None:
+        """Record a step that the hooks did not stop. ``began`` has the steps of its model and its loaded optimizer."""
+        self.first_step = self.first_step or began
         self._barrier()
 
     def _barrier(self) -> None:
@@ -819,13 +758,6 @@ class Stage:
             return followed
 
         def begin(launch: Any) -> None:
-            if not self.alive:  # Changes since the last step belong to the thread's save.
-                self.former = [self.at_step]
-            if self.has_joined and not self.alive and self.is_bare:
-                # A second save starts without a step in between. The previous save ends at this one's first change.
-                self.former.append(self.before)
-                self.before = snapshot()
-            self.has_joined = False
             self.running = self
             launch()
             self._wait_for(self)
@@ -833,7 +765,6 @@ class Stage:
         def waits(original: Any) -> Any:
             def wait(thread: Any, timeout: Any = None) -> Any:
                 if self._is_script():
-                    self.has_joined |= self.alive
                     self._let_threads_run(once=False)
                 return original(thread, timeout)
 
@@ -900,16 +831,10 @@ class Stage:
 
     def point(self, what: str, *paths: str) -> None:
         self.trace.append(what)
-        self.shell |= what == "run" and "next" not in self.result
-        if paths and not LOGS.intersection(paths):
-            self.touched.update(map(os.path.normpath, paths))
-        if self.is_bare and not self.result:
-            for path in filter(os.path.isfile, paths):
-                self.versions.setdefault(os.path.normpath(path), []).append(Path(path).read_bytes())
+        self.note_complete_files()
         self.count = self.turns.count()
         if self.result:
             self.result["next"] = snapshot()
-            self.result["shell"] |= what == "run"
             self.end()
         if self.count == self.dies_at or (self.in_kit and self.count == self.dies_at + 1):
             self.die()
@@ -921,31 +846,17 @@ class Stage:
                 self.turn.notify_all()
                 self.turn.wait_for(lambda: self.running is thread)
 
-    def _is_in_save_function(self) -> bool:
-        frames = traceback.walk_stack(sys._current_frames()[self.script_thread])
-        names = {frame.f_code.co_name for frame, _ in frames if frame.f_code.co_filename == "train.py"}
-        return not names.isdisjoint(("save", "finish"))  # `finish` completes a checkpoint that other processes wrote
-
-    @property
-    def is_partial(self) -> bool:
-        """Whether the script has saved a model without its optimizer since the last step."""
-        has_model = any("model" in path for path in self.touched)
-        return has_model and not any("optimizer" in path for path in self.versions)
+    def note_complete_files(self) -> None:
+        if self.is_bare and not self.result:
+            half = set(map(os.path.normpath, self.partial_files))
+            previous = {path: data for path, data in self.complete.items() if path in half}
+            self.complete = {path: data for path, data in snapshot().items() if path not in half} | previous
 
     def die(self) -> None:
         if self.is_bare:
             if self.result:
                 return
-            self.result = {
-                "state": snapshot(),
-                "half": {*self.partial_files},
-                "in_save": self.alive or self._is_in_save_function() or (self.is_partial and bool(self.touched)),
-                "shell": self.shell,
-                "versions": self.versions,
-                "before": self.former[1] if len(self.former) > 1 else self.before,
-                "touched": {*self.touched},
-                "former": [self.at_step, self.before, *self.former],
-            }
+            self.result = {"state": snapshot(), "previous": [self.complete]}
             if not self.in_kit:
                 self.end()
         elif not self.in_kit or self.count > self.dies_at:
@@ -972,18 +883,15 @@ class Stage:
     def end(self, error: str = "") -> None:
         """Send the results to the parent process, and kill this process."""
         self.result |= {
-            "touched": self.touched | self.result.get("touched", set()),
             "began": self.first_step,
             "rank": self.turns.rank,
             "trace": self.trace,
             "reads": self.reads,
-            "shell": self.result.get("shell", self.shell),
-            "versions": self.result.get("versions", self.versions),
             "error": error,
             "died": (died := bool(self.dies_at) and self.turns.operations >= self.dies_at),
         }
         if self.is_bare and "state" not in self.result:
-            self.result |= {"state": snapshot(), "half": set(), "before": self.before, "former": [], "in_save": False}
+            self.result |= {"state": snapshot(), "previous": []}
         self.send(self.result)
         self.turns.end(is_killed=died)
         os.kill(os.getpid(), signal.SIGKILL)
@@ -1025,7 +933,6 @@ def run_attempt(
     *,
     dies_at: int = 0,
     in_kit: int = 0,
-    poll_steps: set[int] = frozenset(),  # type: ignore[assignment]
     second: str = "",
 ) -> dict[str, Any]:
     """Run a script in a child process until it is killed or finishes, and return the results.
@@ -1033,7 +940,6 @@ def run_attempt(
     ``second`` is the script of a second rank, if there is one.
     """
     message_reader, message_writer = os.pipe()
-    reply_reader, reply_writer = os.pipe()
     turns = Turns(2 if second else 1)
     pids = []
     for rank, script in enumerate(filter(None, (text, second))):
@@ -1042,26 +948,17 @@ def run_attempt(
                 os.close(message_reader)
                 os.environ |= {"RANK": str(rank), "WORLD_SIZE": str(turns.ranks)}
                 turns.begin(rank)
-                run_script(place, script, flags, kit, message_writer, reply_reader, dies_at, in_kit, poll_steps, turns)
+                run_script(place, script, flags, kit, message_writer, dies_at, in_kit, turns)
             except BaseException:
                 traceback.print_exc()
             finally:
                 os._exit(1)
         pids.append(pid)
     os.close(message_writer)
-    os.close(reply_reader)
     results = list[dict[str, Any]]()
     with open(message_reader, "rb") as file:
         while size := file.read(8):
-            message = pickle.loads(file.read(int.from_bytes(size, "little")))
-            if isinstance(message, dict):
-                results.append(message)
-            elif kit:
-                CLOCK.seconds = message[1]
-                kit.poll()
-                CLOCK.seconds = 0.0
-                os.write(reply_writer, b".")
-    os.close(reply_writer)
+            results.append(pickle.loads(file.read(int.from_bytes(size, "little"))))
     for pid in pids:
         os.waitpid(pid, 0)
     turns.close()
@@ -1073,15 +970,9 @@ def merge_results(results: list[dict[str, Any]]) -> dict[str, Any]:
     last = next((each for each in results if each["died"]), results[-1])
     merged = dict(last)
     for other in [each for each in results if each is not last]:
-        merged["touched"] |= other["touched"]
         merged["error"] = merged["error"] or other["error"]
         merged["died"] |= other["died"]
-        if "former" in merged and "former" in other:
-            merged["former"] += [other["before"], *other["former"]]
-            merged["half"] |= other["half"]
-            merged["in_save"] |= other["in_save"]
-            for path, versions in other["versions"].items():
-                merged["versions"][path] = [*merged["versions"].get(path, []), *versions]
+        merged["previous"] = [*merged.get("previous", []), *other.get("previous", [])]
         first, second = (merged, other) if merged["rank"] == 0 else (other, merged)
         merged["trace"] = first["trace"]
         if first["began"] and second["began"] and first["began"][0] != second["began"][0]:
@@ -1097,10 +988,8 @@ def run_script(
     flags: list[str],
     kit: Kit | None,
     message_writer: int,
-    reply_reader: int,
     dies_at: int,
     in_kit: int,
-    poll_steps: set[int],
     turns: Turns,
 ) -> None:
     """Run the script in the current process, which is a new child."""
@@ -1115,25 +1004,14 @@ def run_script(
         while data:
             data = data[os.write(message_writer, data) :]
 
-    def request_poll(seconds: float) -> None:
-        send(("look", seconds))
-        os.read(reply_reader, 1)
-
     sys.path[:] = [LIBRARY, *(path for path in sys.path if not path.startswith(HERE) or "site-packages" in path)]
     sys.argv = ["train.py", *flags]
-    stage = Stage(
-        send,
-        turns,
-        dies_at=dies_at,
-        in_kit=in_kit,
-        is_bare=kit is None,
-        poll_steps=poll_steps,
-        request_poll=request_poll,
-    )
+    stage = Stage(send, turns, dies_at=dies_at, in_kit=in_kit, is_bare=kit is None)
     sys.modules["stage"] = stage  # type: ignore[assignment]
     if kit:
         os.environ |= kit.env()
         sys.meta_path.insert(0, SITE.ImportFinder())
+        resume_guard.abort_rank = lambda problem, *_: stage.end(f"{STOPPED}{problem}")
         if in_kit:
             sys.addaudithook(stage.on_event)
     error = ""
@@ -1163,7 +1041,7 @@ def load_sitecustomize() -> ModuleType:
 
 
 class Kit:
-    """Performs the launcher's work between attempts and during each attempt."""
+    """Performs the launcher's work between attempts."""
 
     def __init__(self, folder: Path, hooks: str) -> None:
         self.hooks = hooks
@@ -1195,17 +1073,12 @@ class Kit:
     def flags(self) -> list[str]:
         return saved_checkpoints.resume_flags(["--resume", "{checkpoint}"], self.run, 0, self.attempt)
 
-    def poll(self) -> None:
-        """Poll the saves, as `saved_checkpoints.watch_saves` does."""
-        saved_checkpoints.commit_idle_and_prune_backups(self.run, 0, self.attempt)
-
     def finish(self) -> None:
-        interrupted_save.commit_open_saves(self.run, 0, self.attempt)
-        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, is_sole_writer=True, has_finished=True)
+        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, has_finished=True)
 
     def stop(self) -> None:
         """Clean up as a launcher does after SIGTERM."""
-        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, is_sole_writer=True)
+        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1)
 
     def env(self) -> dict[str, str]:
         ranks = str(self.run.rank_log_dir(0, self.attempt))
@@ -1253,48 +1126,22 @@ def describe(data: Any) -> str:
 
 
 NONE = object()
-#: The step reported for an attempt that had nothing left to train.
-ALL_STEPS = 999
 
 
-def harm(bare: dict[str, Any], now: dict[str, Any], seen: set[str], *, next_too: bool) -> list[str]:
-    """Check rules (a) and (c), and return the changes that the kit must not have made.
+def harm(bare: dict[str, Any], now: dict[str, Any], *, next_too: bool) -> list[str]:
+    """Check rule (a), and return the differences that the kit must not have caused.
 
-    ``bare`` is the result of the bare run, ``now`` has the files of the run with the kit, and ``seen`` has all paths
-    that the script ever created. ``next_too`` means that the rank was killed inside an operation of the kit, so the
-    script's next operation may or may not have happened.
+    ``bare`` is the result of the bare run, and ``now`` has the files of the run with the kit. ``next_too`` means that
+    the rank was killed inside an operation of the kit, so the script's next operation may or may not have happened.
     """
-    wanted = [bare["state"], *([bare["next"]] if next_too and "next" in bare else [])]
-    before = bare["before"]
-    in_save = bare["in_save"] or next_too
+    states = [bare["state"], *bare["previous"], *([bare["next"]] if next_too and "next" in bare else [])]
     problems = []
-    for path in sorted({*wanted[0], *now}):
-        got = now.get(path, NONE)
-        if any(got == state.get(path, NONE) for state in wanted):
-            continue
-        want = wanted[0].get(path, NONE)
-        is_changed = any(
-            f"{path}/".startswith(f"{place}/") or f"{place}/".startswith(f"{path}/") for place in bare["touched"]
-        )
-        is_half = path in bare["half"] or not is_complete(want)
-        if is_half and got is NONE:
-            continue
-        # Threads save concurrently, so each has its own previous state.
-        former = [state.get(path, NONE) for state in (before, *bare["former"])]
-        former += bare["versions"].get(path, ())
-        if bare["shell"]:  # The kit cannot detect deletions by another program.
-            former.append(NONE)
-        # If a file is half-written, the small tensor file saved since the same step may be a part of that checkpoint.
-        is_part = path == "losses.pt" and bool(bare["half"])
-        if (((in_save or is_part) and is_changed) or is_half) and got in former:
-            continue
-        inside = [state for each, state in wanted[0].items() if each.startswith(f"{path}/") and state is not None]
-        if want is None and got is NONE and not any(map(is_complete, inside)):
-            continue  # The directory has no complete file.
-        has = "is missing" if got is NONE else f"is {describe(got)}"
-        without = "is not there" if want is NONE else f"is {describe(want)}"
-        rule = "a" if path in seen or got is NONE else "c"
-        problems.append(f"({rule}) {path} {has}. Without the kit, it {without}")
+    for path in sorted({*bare["state"], *now}):
+        got, want = now.get(path, NONE), bare["state"].get(path, NONE)
+        if all(got != state.get(path, NONE) for state in states):
+            has = "is missing" if got is NONE else f"is {describe(got)}"
+            without = "is not there" if want is NONE else f"is {describe(want)}"
+            problems.append(f"(a) {path} {has}. Without the kit, it {without}")
     return problems
 
 
@@ -1312,31 +1159,18 @@ def differences(bare: dict[str, Any], with_kit: dict[str, Any], user: Path, kit:
     return problems
 
 
-def unexpected_hard_links(folder: Path, names: dict[str, Any]) -> list[str]:
-    """Report the paths in the user's directory that share an inode."""
-    files = Counter((folder / path).lstat().st_ino for path, data in names.items() if isinstance(data, bytes))
-    twice = [
-        path for path, data in names.items() if isinstance(data, bytes) and files[(folder / path).lstat().st_ino] > 1
-    ]
-    return [f"(a) {' and '.join(sorted(twice))} share an inode, so writing one changes both"] if twice else []
-
-
 class Scenario:
     """A script and its kills, from the first attempt to the last."""
 
-    def __init__(self, text: str, flagless_script: str, kills: list[tuple[int, int]], poll_steps: set[int]) -> None:
-        """``flagless_script`` is the same script, except that it finds its latest checkpoint without a flag."""
-        self.text, self.flagless_script = text, flagless_script
+    def __init__(self, text: str, kills: list[tuple[int, int]]) -> None:
+        self.text = text
         self.has_flag = "--resume" in text
-        self.has_cp = '"cp"' in text
-        self.kills, self.poll_steps = kills, poll_steps
+        self.kills = kills
         self.launcher_dies = 0
         self.hooks = "on"
         self.site = ""
         self.second = ""
         """The script of a second rank."""
-        self.is_mixed = False
-        """Whether another program, whose writes the hooks cannot see, deleted or copied part of a checkpoint."""
         self.notes = Counter[str]()
 
     def run(self) -> list[str]:
@@ -1351,12 +1185,12 @@ class Scenario:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _run_on_full_disk(self, folder: Path) -> list[str]:
-        """Check rule (e) on the smallest disk on which the bare script succeeds, and on slightly larger ones."""
+        """Check rule (d) on the smallest disk on which the bare script succeeds, and on slightly larger ones."""
 
         def attempt(pages: int, kit: Kit | None = None) -> tuple[str, dict[str, Any]]:
             with tmpfs(folder / "disk", pages) as disk:
                 (user := disk / "user").mkdir()
-                result = run_attempt(user, self.text, [], kit, poll_steps=self.poll_steps, second=self.second)
+                result = run_attempt(user, self.text, [], kit, second=self.second)
                 self.notes["starts"] += 1
                 if kit:
                     kit.finish()
@@ -1370,8 +1204,7 @@ class Scenario:
             kit.prepare()
             if (actual := attempt(pages, kit)) != expected:
                 differing = sorted(path for path, _ in actual[1].items() ^ expected[1].items())
-                return [f"(e) {pages - needed} spare pages: {actual[0] or f'{differing[0]} differs'}"]
-            self.notes["the kit gave up its backups"] += "only enough disk space" in Path(kit.log).read_text()
+                return [f"(d) {pages - needed} spare pages: {actual[0] or f'{differing[0]} differs'}"]
         return []
 
     def _run(self, folder: Path, user: Path) -> list[str]:
@@ -1379,8 +1212,7 @@ class Scenario:
         user.mkdir()
         kit = Kit(folder, self.hooks)
         kit.prepare()
-        min_step = 0  # The earliest step from which an attempt may resume.
-        seen = set[str]()
+        is_checked = True  # Whether the hooks have seen everything that led to the current files.
         for number, (dies_at, in_kit) in enumerate([*self.kills, (0, 0)], 1):
             where = f"start {number}, killed after operation {dies_at}{f' and {in_kit} of the kit' if in_kit else ''}: "
             where = where if dies_at else f"start {number}, to its end: "
@@ -1390,44 +1222,31 @@ class Scenario:
             if SECOND_NODE:
                 SECOND_NODE.expire_caches()
             bare_result = run_attempt(bare, self.text, flags, dies_at=dies_at, in_kit=in_kit, second=self.second)
-            with_kit = run_attempt(
-                user,
-                self.text,
-                flags,
-                kit,
-                dies_at=dies_at,
-                in_kit=in_kit,
-                poll_steps=self.poll_steps,
-                second=self.second,
-            )
+            with_kit = run_attempt(user, self.text, flags, kit, dies_at=dies_at, in_kit=in_kit, second=self.second)
             self.notes["starts"] += 1
             log = Path(kit.log).read_text()
             if "launcher: cannot" in log:
                 return [where + log]
 
             if problems := [*stale_reads(bare_result.get("reads", []), with_kit.get("reads", []))]:
-                return [f"(d) {where}{problems[0]}"]
+                return [f"(c) {where}{problems[0]}"]
             if reads := sum(map(len, with_kit.get("reads", []))):
                 self.notes["the second node read a file"] += reads
 
+            if with_kit["error"].startswith(STOPPED):
+                self.notes["the hooks stopped a script"] += 1
+                at, loaded = bare_result["began"] or (0, None)
+                return [f"(b) {where}{with_kit['error']}"] if loaded == at and is_checked else []
             if self.hooks == "observe":
                 problems = differences(bare_result, with_kit, user, kit)
                 if problems or not with_kit["died"]:
                     return [where + problem for problem in problems]
                 continue
 
-            at, loaded = first_step(with_kit)
-            if at < 0 and min_step:
-                return [
-                    f"(b) {where}it cannot load a checkpoint, though the checkpoint of step {min_step} was complete. {last_line(with_kit)}"
-                ]
-            if at < 0 and with_kit["error"]:
-                self.notes["a partial first save blocked the restart, as it does without the kit"] += 1
-                return []
-            if loaded not in (None, at) and not self.is_mixed:
-                return [f"(b) {where}it loads the model of step {at}, and the optimizer of step {loaded}"]
-            if 0 <= at < min_step:
-                return [f"(b) {where}it resumes from step {at}, though the checkpoint of step {min_step} was complete"]
+            if has_two_steps(with_kit) and is_checked:
+                at, loaded = with_kit["began"]
+                return [f"(b) {where}it trains the model of step {at} with the state of step {loaded}"]
+            is_checked &= "run" not in with_kit["trace"]
             if not in_kit and with_kit["trace"] != bare_result["trace"][: len(with_kit["trace"])]:
                 return [f"(a) {where}with the kit, the script does something else. {last_line(with_kit)}"]
 
@@ -1435,6 +1254,7 @@ class Scenario:
                 kit.finish()
             elif self.site == "stop-signal":
                 kit.stop()
+                is_checked &= not has_two_steps(self._resume_bare(bare, folder / "probe"))
                 kit = Kit(folder / "next", self.hooks)
                 kit.prepare()
             else:
@@ -1444,51 +1264,26 @@ class Scenario:
                 if SECOND_NODE and has_ended:
                     SECOND_NODE.expire_caches()
                     if any(here != there for here, there in copy.deepcopy(SECOND_NODE).read().values()):
-                        return [f"(d) {where}the second node sees other final files"]
-            seen |= {
-                *bare_result["before"],
-                *bare_result["state"],
-                *bare_result["touched"],
-                *(f"{path}.tmp" for path in bare_result["state"]),
-            }
-            if problems := [*harm(bare_result, now, seen, next_too=bool(in_kit)), *unexpected_hard_links(user, now)]:
+                        return [f"(c) {where}the second node sees other final files"]
+            if problems := harm(bare_result, now, next_too=bool(in_kit)):
                 return [where + problems[0], *problems[1:]]
             if has_ended:
                 if with_kit["error"] and not bare_result["error"]:
                     return [f"(a) {where}{last_line(with_kit)}"]
                 return []
-            min_step = self._min_resume_step(folder / "probe", bare_result)
         return []
 
-    def _min_resume_step(self, place: Path, bare_result: dict[str, Any]) -> int:
-        """Return the step from which the next attempt must be able to resume.
-
-        The step is that of the files before the interrupted save, or of the current files if no save was interrupted.
-        """
-        state = bare_result["before"] if bare_result["in_save"] else bare_result["state"]
-        if bare_result["in_save"]:
-            self.notes["killed in a save"] += 1
-        if bare_result["shell"] or self.has_cp:
-            self.is_mixed = True
-            self.notes["another program has deleted or copied a file in this save"] += 1
-            return 0
+    def _resume_bare(self, bare: Path, place: Path) -> dict[str, Any]:
+        """Return the result of an attempt without the kit on a copy of the bare run's files."""
         shutil.rmtree(place, ignore_errors=True)
-        place.mkdir()
-        for path, data in state.items():
-            if data is None:
-                (place / path).mkdir(parents=True, exist_ok=True)
-            elif isinstance(data, bytes):
-                (place / path).parent.mkdir(parents=True, exist_ok=True)
-                (place / path).write_bytes(data)
-            else:
-                os.symlink(data, place / path)
-        at, loaded = first_step(run_attempt(place, self.flagless_script, [], dies_at=1))
-        return max(0, at) if loaded in (None, at) else 0
+        shutil.copytree(bare, place, symlinks=True)
+        return run_attempt(place, self.text, [], second=self.second)
 
 
-def first_step(result: dict[str, Any]) -> tuple[int, Any]:
-    """Return the steps of the model and optimizer that an attempt loaded. The first is -1 if loading failed."""
-    return result["began"] or ((-1, None) if result["error"] else (ALL_STEPS, None))
+def has_two_steps(result: dict[str, Any]) -> bool:
+    """Return True if an attempt trained on a model and an optimizer state, or on two shards, of different steps."""
+    at, loaded = result["began"] or (0, None)
+    return loaded not in (None, at)
 
 
 def last_line(result: dict[str, Any]) -> str:
@@ -1529,10 +1324,9 @@ def random_scenario(seed: int, ranks: int, fixed: dict[str, Any]) -> Scenario:
         )
     kills = [(rng.randint(1, 70), rng.choice([0, 0, 1, 2, 3, 4, 5])) for _ in range(rng.randint(1, 4))]
     steps = rng.choice([7, 9, 12])
-    poll_steps = {step for step in range(1, 13) if rng.random() < 0.3}
-    scenario = Scenario(render_script(plan, steps), render_script({**plan, "flag": False}, steps), kills, poll_steps)
+    scenario = Scenario(render_script(plan, steps), kills)
     if ranks == 2:
-        values = {"EVALUATE": EVALUATIONS[plan["evaluates"]]}
+        values = {"EVALUATE": "evaluate()" if plan["evaluates"] else ""}
         values |= {
             "PLACES": "'out/step-*'",
             "STEPS": str(steps),
@@ -1556,7 +1350,7 @@ def kill_at_each_operation(text: str) -> int:
     """Kill a script after each of its operations in turn. Return 1 if a rule was broken, or else 0."""
     counts = Counter[str]()
     for count in range(1, 500):
-        scenario = Scenario(text, text, [(count, 0)], set())
+        scenario = Scenario(text, [(count, 0)])
         problems = scenario.run()
         if not problems and scenario.notes["starts"] < 2:
             break  # The script finished before the kill.
@@ -1580,17 +1374,16 @@ def main() -> int:
         default={},
         help='choices that all scripts share, such as {"thread": "pool"}. {"thread": "queue"} is available only here',
     )
-    parser.add_argument("--copies", action="store_true", help="treat the directory as NFS, where backups are copies")
+    parser.add_argument("--nfs", action="store_true", help="treat the directory as NFS")
     parser.add_argument("--site", default="", choices=("scratch", "full-disk", "stop-signal"), help="see above")
     parser.add_argument("--second-node", metavar="HOST:PORT", help="where tests/nfs/read_files.py listens")
     parser.add_argument("--show", action="store_true", help="print the scripts that fail")
     args = parser.parse_args()
     if args.second_node:
         global SECOND_NODE
-        SECOND_NODE = reader = SecondNode(args.second_node)
-        interrupted_save.wait_for_caches = lambda paths: reader.expire_caches()
-    if args.copies:
-        file_systems._file_system_of_folder = lambda folder: file_systems.FileSystem("nfs", 0)
+        SECOND_NODE = SecondNode(args.second_node)
+    if args.nfs:
+        file_systems._file_system_of_folder = lambda folder: file_systems.FileSystem("nfs")
     for name, text in LIBRARIES.items():
         (Path(LIBRARY) / name).parent.mkdir(parents=True, exist_ok=True)
         (Path(LIBRARY) / name).write_text(text)
@@ -1604,11 +1397,9 @@ def main() -> int:
         scenario.site = args.site
         if args.site == "stop-signal":  # A new run has no `{checkpoint}`.
             scenario = random_scenario(seed, args.ranks, args.fix | {"flag": False})
-            scenario.site, scenario.kills = args.site, scenario.kills[:1]
+            scenario.site, scenario.kills = args.site, [(scenario.kills[0][0], 0)]
         if args.hooks == "observe":  # a kill inside the kit has no counterpart in the bare run
             scenario.hooks, scenario.kills = args.hooks, [(count, 0) for count, _ in scenario.kills]
-        if args.site == "full-disk" and (scenario.has_cp or "write_in_fork" in scenario.text):
-            continue  # The hooks cannot make room for the writes of another process.
         problems = scenario.run()
         notes += scenario.notes
         if problems:
@@ -1628,12 +1419,11 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    from launcher.extras.hooks import file_systems
+    from launcher.extras.hooks import file_systems, resume_guard
     from launcher.extras.own_command.saves import interrupted_save, saved_checkpoints
     from launcher.run.directory import RunDir
 
     interrupted_save.logger.disabled = True
-    saved_checkpoints.time = CLOCK  # type: ignore[attr-defined]
     SITE = load_sitecustomize()
     gc.freeze()  # Otherwise, each fork copies the pages of all objects.
     sys.dont_write_bytecode = False  # Otherwise, each attempt compiles the fakes.

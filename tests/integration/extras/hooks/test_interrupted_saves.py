@@ -1,4 +1,4 @@
-"""After an interrupted save, the next attempt finds the old checkpoint or the new one, never a partial or mixed one."""
+"""After an interrupted save, the script's files stay as they are, and the latest save is a complete one."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ import pytest
 from launcher.common.events import read_events
 from launcher.extras.hooks.saved_files import SAVED_SUFFIX, SaveRecord, is_truncated, read_record
 from launcher.extras.own_command.saves import interrupted_save, saved_checkpoints
-from launcher.run.directory import RunDir
 from tests.support.hooked_scripts import (
     FAKE_TORCH,
     FULL_STATE,
+    MODEL,
+    MOMENTS,
     TRAINING_LOOP,
     HookedScript,
     save_tracker_after_one_step,
+    saving,
 )
 
 
@@ -31,21 +33,6 @@ def script(tmp_path: Path) -> HookedScript:
 
 SAVES = {
     "overwrite": "torch.save(Half(step), 'model.pt')",
-    "open file": """
-    with open("model.pt", "wb") as file:
-        torch.save(Half(step), file)""",
-    "memory buffer": """
-    memory = io.BytesIO()
-    torch.save({"weight": torch.Weight(step)}, memory)
-    with open("model.pt", "wb") as file:
-        file.write(memory.getvalue()[:100])
-        file.flush()
-        dies(step)
-        file.write(memory.getvalue()[100:])""",
-    "delete first": """
-    if os.path.exists("model.pt"):
-        os.remove("model.pt")
-    torch.save(Half(step), "model.pt")""",
     "temporary file, killed before rename": """
     torch.save(Half(step), "new.pt")
     os.replace("new.pt", "model.pt")""",
@@ -53,16 +40,11 @@ SAVES = {
     torch.save({"weight": torch.Weight(2)}, "new.pt")
     os.replace("new.pt", "model.pt")
     dies(step)""",
-    "copy": """
-    torch.save({"weight": torch.Weight(step)}, "fast.pt")
-    shutil.copy("fast.pt", "model.pt")
-    os.truncate("model.pt", 100 if step == 4 else os.path.getsize("fast.pt"))
-    dies(step)""",
 }
 
 
 @pytest.mark.parametrize("how", SAVES)
-def test_previous_checkpoint_is_restored_after_kill_during_save(script: HookedScript, how: str) -> None:
+def test_previous_checkpoint_survives_kill_during_atomic_save(script: HookedScript, how: str) -> None:
     code = f"def save(step):\n    {SAVES[how].strip()}\n{TRAINING_LOOP}"
     assert script.start(code) == -9, script.output
     script.resolve_open_saves()
@@ -85,18 +67,14 @@ def save(step):
 """
 
 
-def test_partial_checkpoint_directory_is_moved_aside(script: HookedScript) -> None:
+def test_partial_checkpoint_directory_is_reported_and_previous_one_is_the_latest(script: HookedScript) -> None:
     assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
-    assert sorted(os.listdir(script.folder / "out")) == ["checkpoint-2", "checkpoint-4"]
     script.resolve_open_saves()
-    assert os.listdir(script.folder / "out") == ["checkpoint-2"]
-    assert sorted(os.listdir(script.folder / "out/checkpoint-2")) == ["model.pt", "optimizer.pt", "state.json"]
-    assert script.step_of("out/checkpoint-2/optimizer.pt") == 2
-    aside = f"{script.run.path}/kept/incomplete/1{script.folder}/out/checkpoint-4"
-    assert sorted(os.listdir(aside)) == ["model.pt", "state.json"], "nothing that the script wrote should be deleted"
+    assert script.latest_save().checkpoint == str(script.folder / "out/checkpoint-2")
+    assert script.alerted_paths() == ["out/checkpoint-4"]
 
 
-def test_checkpoint_without_shard_of_one_rank_is_rolled_back(script: HookedScript) -> None:
+def test_checkpoint_without_shard_of_one_rank_is_not_the_latest(script: HookedScript) -> None:
     """Each rank writes its own file, and one rank was killed before writing."""
     code = """
 def save(step):
@@ -108,10 +86,10 @@ def save(step):
     assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
     assert sorted(os.listdir(script.folder / "out/4")) == ["rank0.pt"]
     script.resolve_open_saves()
-    assert os.listdir(script.folder / "out") == ["2"]
+    assert script.latest_save().step == 2
 
 
-def test_save_is_rolled_back_if_one_rank_finished_and_another_did_not(script: HookedScript) -> None:
+def test_save_is_incomplete_if_one_rank_finished_and_another_did_not(script: HookedScript) -> None:
     """The faster rank has created the directory, completed its shard and started its next step."""
     code = """
 def save(step):
@@ -121,107 +99,13 @@ def save(step):
     assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
     partial = script.folder / "4/rank0.pt"
     partial.write_bytes((script.folder / "4/rank1.pt").read_bytes()[:100])
-    SaveRecord(step=4, at=4, new=[str(partial.parent)]).write(script.run.rank_log_dir(0, 1) / "0-7.saving")
+    SaveRecord(step=4, at=4, new=[str(partial.parent)], changed=[str(partial.parent)]).write(
+        script.run.rank_log_dir(0, 1) / "0-7.saving"
+    )
 
     assert (script.latest_save().step, script.latest_save().checkpoint) == (2, str(script.folder / "2/rank1.pt"))
     script.resolve_open_saves()
-    assert [path.name for path in script.folder.glob("?")] == ["2"]
-
-
-MIXTURES = {
-    # Each script saves completely at step 2 and is killed at step 4. The dict has each file's expected step.
-    "two parts of one checkpoint": (
-        """
-    torch.save({"weight": torch.Weight(step)}, "model.pt")
-    torch.save(Half(step), "optimizer.pt")""",
-        {"model.pt": 2, "optimizer.pt": 2},
-    ),
-    "before the second part": (
-        """
-    torch.save({"weight": torch.Weight(step)}, "model.pt")
-    dies(step)
-    torch.save({"weight": torch.Weight(step), "param_groups": []}, "optimizer.pt")""",
-        {"model.pt": 2, "optimizer.pt": 2},
-    ),
-    "two parts that are renamed": (
-        """
-    for name in ("model.pt", "optimizer.pt"):
-        torch.save({"weight": torch.Weight(step)}, "new.pt")
-        os.replace("new.pt", name)
-        dies(step)""",
-        {"model.pt": 2, "optimizer.pt": 2},
-    ),
-    "in the best model, after a complete checkpoint": (
-        f"""
-    torch.save({FULL_STATE}, "last.pt")
-    torch.save(Half(step), "best.pt")""",
-        {"last.pt": 4, "best.pt": 2},
-    ),
-    "in the validation after a complete checkpoint": (
-        f"""
-    torch.save({FULL_STATE}, "last.pt")
-    dies(step)
-    torch.save({FULL_STATE}, "best.pt")""",
-        {"last.pt": 4, "best.pt": 2},
-    ),
-    "with the step in the names": (
-        """
-    torch.save({"weight": torch.Weight(step)}, f"model-{step}.pt")
-    torch.save(Half(step), f"optimizer-{step}.pt")""",
-        {"model-2.pt": 2, "optimizer-2.pt": 2},
-    ),
-}
-
-
-@pytest.mark.parametrize("how", MIXTURES)
-def test_rollback_never_mixes_files_of_different_steps_in_one_checkpoint(script: HookedScript, how: str) -> None:
-    """Each file of a mixed checkpoint would load without an error."""
-    code, steps = MIXTURES[how]
-    assert script.start(f"def save(step):{code}\n{TRAINING_LOOP}") == -9, script.output
-    script.resolve_open_saves()
-    present = {path.name for path in script.folder.glob("*.pt")}
-    assert {name: script.step_of(name) for name in present if name != "new.pt"} == steps
-
-
-def test_rollback_of_interrupted_first_save_restores_checkpoint_of_earlier_run(script: HookedScript) -> None:
-    code, steps = MIXTURES["before the second part"]
-    assert script.start(f"def save(step):{code}\n{TRAINING_LOOP.replace('== 4', '== 9')}") == 0, script.output
-    script.finalize_saves(has_finished=True)
-    old = {name: (script.folder / name).read_bytes() for name in steps}
-
-    script.run, script.attempt = RunDir(script.folder / "run" / "tft-2"), 0
-    loads = "import torch\ntorch.load('model.pt')\ntorch.load('optimizer.pt')\n"
-    assert script.start(f"{loads}def save(step):{code}\n{TRAINING_LOOP.replace('== 4', '== 2')}") == -9, script.output
-    assert (script.folder / "model.pt").read_bytes() != old["model.pt"]
-    script.resolve_open_saves()
-    assert {name: (script.folder / name).read_bytes() for name in steps} == old
-
-
-def test_complete_best_model_is_kept_if_next_file_is_interrupted(script: HookedScript) -> None:
-    code = f"""
-def save(step):
-    if step == 2:
-        torch.save({FULL_STATE}, "last.pt")
-        optimizer.step()
-    torch.save({{"weight": torch.Weight(step)}}, "best.pt")
-    if step == 4:
-        torch.save(Half(step), "last.pt")
-"""
-    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
-    script.resolve_open_saves()
-    assert (script.step_of("best.pt"), script.step_of("last.pt")) == (4, 2)
-
-
-def test_save_of_unresponsive_rank_is_marked_complete_after_idle_timeout_and_not_rolled_back(
-    script: HookedScript, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A hung rank may hold the GIL, so none of its threads can mark the save as complete."""
-    assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
-    monkeypatch.setattr(saved_checkpoints, "SAVE_IDLE_SECONDS", -1.0)
-    saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 1)
-    script.resolve_open_saves()
-    assert os.listdir(script.folder / "out") == ["checkpoint-4"]
-    assert script.latest_save().step == 4
+    assert (script.latest_save().step, script.alerted_paths()) == (2, ["4"])
 
 
 @pytest.mark.parametrize("line", ["tempfile.TemporaryFile(dir='.').close()", "open('model.pt', 'xb')"])
@@ -236,66 +120,16 @@ def test_unnamed_temporary_file_or_failed_exclusive_open_leaves_checkpoint_in_pl
     assert script.step_of("model.pt") == 4
 
 
-def test_new_checkpoint_is_kept_if_previous_one_has_no_backup(script: HookedScript) -> None:
-    """A shell command deleted the previous checkpoint, so it cannot be restored."""
-    code = """
-def save(step):
-    torch.save({"weight": torch.Weight(step)}, f"{step}.pt")
-    if step == 4:
-        subprocess.run(["rm", "2.pt"], check=True)
-    dies(step)
-"""
-    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
-    script.resolve_open_saves()
-    assert script.step_of("4.pt") == 4
-
-
-def test_complete_first_checkpoint_is_kept_after_kill_before_next_step(script: HookedScript) -> None:
-    """A pointer file may already name the checkpoint, and the next attempt would fail to find it."""
-    code = """
-def save(step):
-    torch.save({"weight": torch.Weight(step)}, f"{step}.pt")
-    open("latest", "w").write(f"{step}.pt")
-    dies(step * 2)
-"""
-    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
-    script.resolve_open_saves()
-    assert script.step_of((script.folder / "latest").read_text()) == 2
-
-
-def test_finalize_saves_keeps_checkpoint_completed_just_before_kill(script: HookedScript) -> None:
+def test_finalize_saves_records_checkpoint_completed_just_before_kill(script: HookedScript) -> None:
     """The run was cancelled right after a save."""
     assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     script.finalize_saves()
-    assert "checkpoint-4" in os.listdir(script.folder / "out")
-    assert script.step_of("out/checkpoint-4/optimizer.pt") == 4
-    assert not (script.run.path / "kept" / "incomplete").exists()
-
-
-@pytest.mark.parametrize("how", ["torch.save(Half(step), 'last.pt')", "open('last.pt', 'wb').write(b'PK')"])
-def test_finalize_saves_replaces_partial_file_with_backup(script: HookedScript, how: str) -> None:
-    code = f"""
-def save(step):
-    if step == 2:
-        return torch.save({{"weight": torch.Weight(step)}}, "last.pt")
-    {how}
-    dies(step)
-"""
-    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
-    script.finalize_saves()
-    assert script.step_of("last.pt") == 2
-
-
-def test_moving_incomplete_checkpoint_aside_records_event_with_old_and_new_path(script: HookedScript) -> None:
-    assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
-    interrupted_save.prepare_attempt(script.run, 0, 2)
-    (event,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "incomplete"]
-    assert event.get("what") == str(script.folder / "out/checkpoint-4")
-    assert Path(event.get("place"), "model.pt").exists()
+    assert script.latest_save().checkpoint == str(script.folder / "out/checkpoint-4")
+    assert script.alerted_paths() == []
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_finalize_saves_rolls_nothing_back_after_successful_run(script: HookedScript, is_killed: bool) -> None:
+def test_finalize_saves_records_final_save_after_successful_run(script: HookedScript, is_killed: bool) -> None:
     """In a shell pipeline, a command can succeed even though a rank was killed."""
     code = """
 def save(step):
@@ -308,39 +142,10 @@ def save(step):
     assert script.step_of("model.pt") == 6
     assert (script.latest_save().step, script.latest_save().checkpoint) == (5, str(script.folder / "model.pt"))
     assert (script.folder / "state.pt").exists() is is_killed, "a file that the script deleted should stay deleted"
-    assert not (script.run.path / "kept").exists()
-
-
-def test_symlink_to_latest_checkpoint_is_rolled_back_with_checkpoint(script: HookedScript) -> None:
-    code = """
-def save(step):
-    os.mkdir(f"{step}")
-    os.symlink(f"{step}", "new")
-    os.replace("new", "latest")
-    if step == 4:
-        shutil.rmtree("2")
-    torch.save(Half(step), f"{step}/model.pt")
-"""
-    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
-    script.resolve_open_saves()
-    assert script.step_of("latest/model.pt") == 2
-
-
-def test_launcher_prunes_backup_of_completed_save_and_does_not_restore_file_deleted_by_user(
-    script: HookedScript,
-) -> None:
-    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
-    assert script.start(code) == 0, script.output
-    assert script.bytes_on_disk() > 2 * 4000
-    saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 1)
-    assert script.bytes_on_disk() < 2 * 4000, "the backup of step 2 should be gone"
-    (script.folder / "model.pt").unlink()
-    script.resolve_open_saves()
-    assert not (script.folder / "model.pt").exists(), "a file that the user deleted should stay deleted"
 
 
 @pytest.mark.parametrize("tries", [1, 2])
-def test_save_that_raises_restores_backup_and_only_successful_retry_is_recorded(
+def test_save_that_raises_keeps_old_file_and_only_successful_retry_is_recorded(
     script: HookedScript, tries: int
 ) -> None:
     """A successful retry by the script is recorded."""
@@ -353,18 +158,8 @@ def save(step):
             pass
 """
     assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
-    assert script.step_of("model.pt") == 2 * tries, "the backup should be restored immediately"
+    assert script.step_of("model.pt") == 2 * tries
     assert script.latest_save().step == 2 * tries
-
-
-def test_old_checkpoint_survives_kill_without_hard_link_support(script: HookedScript) -> None:
-    no_links = "import os\ndef refuse(*args, **more): raise PermissionError\nos.link = refuse\n"
-    assert script.start(f"{no_links}def save(step): torch.save(Half(step), 'model.pt')\n{TRAINING_LOOP}") == -9, (
-        script.output
-    )
-    script.resolve_open_saves()
-    assert script.step_of("model.pt") == 2
-    assert script.latest_save().step == 2
 
 
 def test_save_succeeds_with_quota_for_only_one_checkpoint(script: HookedScript) -> None:
@@ -378,40 +173,13 @@ def save(step):
     torch.save({{"weight": torch.Weight(step)}}, "model.pt")
 {TRAINING_LOOP}"""
     assert script.start(code) == 0, script.output
-    assert script.output.count("only enough disk space for one checkpoint") == 1
+    assert script.output.count("model.pt in place") == 1
     assert script.step_of("model.pt") == 4
 
 
 # -- Attempts that do not resume ---------------------------------------------------------------------
 
 FROM_SCRATCH = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
-
-
-def test_attempt_from_scratch_alerts_and_backs_up_old_checkpoint_until_training_reaches_its_step(
-    script: HookedScript,
-) -> None:
-    """The attempt may train another model, so it continues. The old checkpoint stays until the attempt reaches its
-    step.
-    """
-    assert script.start(FROM_SCRATCH) == 0
-    assert script.start(FROM_SCRATCH.replace("(2, 4)", "(1, 2)")) == 0, script.output
-    assert script.step_of("model.pt") == 2
-    (alert,) = [event for event in read_events((script.folder / "events.jsonl").read_bytes()) if event.kind == "anew"]
-    assert (alert.get("step"), alert.get("checkpoint")) == (4, str(script.folder / "model.pt"))
-    assert script.step_of(alert.get("kept")) == 4
-
-    saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 2)
-    assert script.latest_save().step == 4
-    assert script.step_of(script.latest_save().checkpoint) == 4
-    script.finalize_saves(has_finished=True)
-    assert script.step_of(script.latest_save().checkpoint) == 4
-
-    assert script.start(FROM_SCRATCH) == 0, script.output
-    assert script.latest_save().checkpoint == str(script.folder / "model.pt"), (
-        "the new attempt has reached the old checkpoint's step"
-    )
-    script.finalize_saves(has_finished=True)
-    assert not (script.run.path / "kept").exists()
 
 
 LOADS = {
@@ -441,7 +209,7 @@ def test_loading_checkpoint_of_another_run_records_alert(script: HookedScript) -
     assert script.start("import torch\ntorch.load('step-030.pt')") == 0, script.output
     stop = threading.Event()
     stop.set()
-    saved_checkpoints.watch_saves(script.run, 0, 2, stop)
+    saved_checkpoints.report_foreign_loads(script.run, 0, 2, stop)
     (alert,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "anew"]
     assert (alert.get("loaded"), alert.get("checkpoint")) == (str(foreign), str(script.folder / "step-004.pt"))
 
@@ -614,6 +382,7 @@ def save(step):
 """
     script.start(f"{code}{TRAINING_LOOP}")
     script.resolve_open_saves()
+    assert script.alerted_paths() == ([] if step == 4 else ["shard-0.pt"])
     assert script.latest_save().step == step
 
 
@@ -634,7 +403,7 @@ def save(step):
     assert script.latest_save().step == 4
 
 
-# -- Saves that the launcher cannot or must not roll back ----------------------------------------------
+# -- Saves of several files ----------------------------------------------------------------------------
 
 TWO_FILES = """
 def save(step):
@@ -643,34 +412,14 @@ def save(step):
 """
 
 
-def alerted_paths(script: HookedScript) -> list[str]:
-    """Return the base names of the paths in the ``incomplete`` events."""
-    lines = script.run.events(0).read_text().splitlines() if script.run.events(0).exists() else []
-    return [os.path.basename(event["what"]) for event in map(json.loads, lines) if event["kind"] == "incomplete"]
-
-
-def test_kill_inside_second_file_leaves_it_truncated_if_launcher_is_killed_too(script: HookedScript) -> None:
+def test_kill_inside_second_file_leaves_it_truncated(script: HookedScript) -> None:
     """An intact old version next to the new first file would load without an error."""
     assert script.start(TWO_FILES + TRAINING_LOOP) == -9, script.output
     assert script.step_of("first.pt") == 4
     assert is_truncated(str(script.folder / "second.pt"))
 
 
-def test_alert_is_raised_if_second_network_is_restored_to_an_earlier_step(script: HookedScript) -> None:
-    code = TWO_FILES.replace('{"weight": torch.Weight(step)}', FULL_STATE)
-    assert script.start(code + TRAINING_LOOP) == -9, script.output
-    script.resolve_open_saves()
-    assert alerted_paths(script) == ["second.pt"]
-
-
-def test_alert_is_raised_if_rollback_fails(script: HookedScript) -> None:
-    assert script.start(TWO_FILES + TRAINING_LOOP) == -9, script.output
-    (script.run.path / "kept" / "incomplete").touch()  # The rollback needs a directory here.
-    interrupted_save.prepare_attempt(script.run, 0, 2)
-    assert alerted_paths(script) == ["the latest checkpoint"]
-
-
-def test_exported_model_stays_and_deleted_checkpoint_is_restored_if_script_then_fails(script: HookedScript) -> None:
+def test_exported_model_stays_and_deleted_checkpoint_stays_deleted_if_script_then_fails(script: HookedScript) -> None:
     code = f"""
 def save(step):
     if step == 2:
@@ -681,8 +430,8 @@ def save(step):
 """
     assert script.start(code + TRAINING_LOOP) == 1, script.output
     script.finalize_saves()
-    assert (script.step_of("final.pt"), script.step_of("checkpoint-2.pt")) == (4, 2)
-    assert alerted_paths(script) == ["final.pt"]
+    assert script.step_of("final.pt") == 4
+    assert not (script.folder / "checkpoint-2.pt").exists()
 
 
 def test_kill_while_sampling_into_another_directory_keeps_complete_checkpoint(script: HookedScript) -> None:
@@ -697,22 +446,67 @@ def save(step):
 """
     assert script.start(code + TRAINING_LOOP) == -9, script.output
     script.resolve_open_saves()
-    assert script.step_of("model.pt") == 4
+    assert (script.latest_save().step, script.alerted_paths()) == (4, [])
 
 
-def test_previous_checkpoint_survives_if_write_to_file_object_exceeds_quota(script: HookedScript) -> None:
-    """The free space does not show the quota, and the hooks cannot repeat a write that the script makes itself."""
-    code = f"""
-def save(step):
-    with open("last.pth.tar", "wb") as file:
-        if step == 4 and not os.path.exists("failed"):
-            open("failed", "a").close()
-            file.write(b"PK" + bytes(100))
-            raise OSError(122, "Disk quota exceeded")
-        torch.save({FULL_STATE}, file)
-"""
-    assert script.start(code + TRAINING_LOOP) == 1, script.output
+METRICS = "open('metrics.json', 'w').write(str(step))"
+
+
+@pytest.mark.parametrize(
+    "other",
+    [f"{METRICS}; optimizer.step(); {METRICS}", "open(f'sample-{step}.png', 'w').write('image')"],
+    ids=["a file that is also written without a save", "a new file without tensors"],
+)
+def test_checkpoint_is_still_written_atomically_after_an_unrelated_file(script: HookedScript, other: str) -> None:
+    assert script.start(saving(other, "torch.save(Half(step), 'last.pt')")) == -9, script.output
+    assert script.step_of("last.pt") == 2
+    assert "warning" not in script.output
+
+
+@pytest.mark.parametrize("name", ["'last.pt'", "f'step-{step}.pt'"])
+def test_kill_after_a_step_counter_was_saved_leaves_a_file_that_fails_to_load(script: HookedScript, name: str) -> None:
+    """A later job has no records, and would combine the new counter with the old weights."""
+    assert script.start(saving(METRICS, f"torch.save(Half(step), {name})")) == -9, script.output
+    assert is_truncated(str(max(script.folder.glob("*.pt"))))
+
+
+@pytest.mark.parametrize(
+    ("lines", "warning"),
+    [
+        ([f"torch.save({MODEL}, 'model.pt')", f"torch.save({MOMENTS}, 'optimizer.pt')"], "optimizer.pt in place"),
+        ([f"torch.save({FULL_STATE}, 'last.pt')", METRICS], "several files"),
+        ([f"torch.save({MODEL}, 'new'); os.replace('new', '{name}')" for name in ("a.pt", "b.pt")], "several files"),
+        ([f"with open('last.pt', 'wb') as file: torch.save({FULL_STATE}, file)"], "last.pt in place"),
+        ([f"torch.save({FULL_STATE}, 'last.pt')"], ""),
+        ([f"torch.save({FULL_STATE}, 'new'); os.replace('new', 'last.pt')"], ""),
+        ([f"torch.save({MODEL}, f'model-{{step}}.pt')", f"torch.save({MOMENTS}, f'rest-{{step}}.pt')", METRICS], ""),
+    ],
+)
+def test_script_is_warned_once_if_a_kill_could_destroy_its_checkpoint(
+    script: HookedScript, lines: list[str], warning: str
+) -> None:
+    assert script.start(saving(*lines).replace("(2, 4)", "(1, 2, 4)")) == 0, script.output
+    assert script.output.count("under a new name") == bool(warning)
+    assert warning in script.output
+
+
+@pytest.mark.parametrize(("keeps_previous", "step"), [(True, 2), (False, 4)])
+def test_checkpoint_without_its_validation_result_is_the_latest_only_if_no_other_exists(
+    script: HookedScript, keeps_previous: bool, step: int
+) -> None:
+    """The missing file may equally be one that the script needs, such as the Trainer's state."""
+    code = saving(
+        f"os.mkdir(f'{{step}}'); torch.save({FULL_STATE}, f'{{step}}/state.pt')",
+        "pass" if keeps_previous else "shutil.rmtree('2') if step == 4 else None",
+        "dies(step); open(f'{step}/validation.json', 'w').write('{}')",
+    )
+    assert script.start(code) == -9, script.output
     script.resolve_open_saves()
-    assert script.step_of("last.pth.tar") == 2
-    assert script.start(code + TRAINING_LOOP) == 0, script.output
-    assert script.step_of("last.pth.tar") == 4
+    assert script.latest_save().step == step
+
+
+def test_temporary_files_of_a_torchft_command_are_removed_and_its_restart_is_not_checked(script: HookedScript) -> None:
+    assert script.start(saving("torch.save(Half(step), 'last.pt')")) == -9, script.output
+    interrupted_save.prepare_attempt(script.run, 0, 2, uses_torchft=True)
+    assert not [*script.folder.glob(".launcher-*")]
+    assert not script.run.rank_log_dir(0, 2).exists()

@@ -111,8 +111,8 @@ def test_hooks_lose_no_files_in_random_scripts(first: int, count: int) -> None:
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("first", "count"), [(151, 5), pytest.param(156, 45, marks=pytest.mark.release)])
-def test_hooks_lose_no_files_if_backups_are_copies(first: int, count: int) -> None:
-    try_scripts(first, count, "--copies")
+def test_hooks_lose_no_files_on_nfs(first: int, count: int) -> None:
+    try_scripts(first, count, "--nfs")
 
 
 @pytest.mark.release
@@ -124,7 +124,7 @@ def test_hooks_do_no_harm_on_second_file_system_on_full_disk_and_after_stop_sign
 
 @pytest.mark.release
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("flags", ["--ranks=1", "--ranks=2", "--copies"])
+@pytest.mark.parametrize("flags", ["--ranks=1", "--ranks=2", "--nfs"])
 @pytest.mark.parametrize("site", ["scratch", "full-disk", "stop-signal"])
 def test_hooks_do_no_harm_in_hundreds_of_scripts_at_each_kind_of_site(site: str, flags: str) -> None:
     try_scripts(1000, 100, "--site", site, flags)
@@ -156,21 +156,6 @@ def test_hooks_lose_no_checkpoint_if_killed_before_pointer_file_is_written(
     run_no_harm("--script", str(script))
 
 
-def test_checkpoint_deleted_by_killed_save_is_restored_even_if_best_model_file_exists() -> None:
-    try_scripts(2100956, 1)
-
-
-@pytest.mark.parametrize(
-    "seed", [1037, 1044, 1394], ids=["a copy to best.pt", "a save to best.pt", "a save without the optimizer"]
-)
-def test_checkpoint_is_copied_before_its_deletion_after_another_kind_of_save(seed: int) -> None:
-    try_scripts(seed, 1, "--copies")
-
-
-def test_hooks_track_rename_onto_existing_checkpoint_directory_if_backups_are_copies() -> None:
-    try_scripts(1480, 1, "--copies")
-
-
 @pytest.mark.parametrize(
     "steps", [2, pytest.param(4, marks=pytest.mark.release)], ids=["the first best model", "a later best model"]
 )
@@ -185,22 +170,25 @@ def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps:
     [["last.pt.previous"], pytest.param(["last.1.pt", "last.2.pt"], marks=pytest.mark.release)],
     ids=["two files", "three files"],
 )
-def test_killed_save_leaves_no_hard_links_among_rotated_checkpoints(tmp_path: Path, older: list[str]) -> None:
+def test_script_that_rotates_its_checkpoints_resumes_after_a_kill(tmp_path: Path, older: list[str]) -> None:
     script = tmp_path / "train.py"
     script.write_text(ROTATES.replace("NAMES", str(["last.pt", *older])))
     run_no_harm("--script", str(script))
 
 
-def test_committed_save_is_not_rolled_back_later_if_launcher_was_killed_while_committing_it() -> None:
-    try_scripts(1170, 1, "--ranks", "2")
-
-
-def test_new_checkpoint_directory_with_only_an_empty_temporary_file_is_rolled_back() -> None:
-    try_scripts(1319, 1, "--ranks", "2")
-
-
-def test_hooks_lose_no_files_if_distributed_save_recreates_empty_directory() -> None:
-    try_scripts(2300166, 1)
+@pytest.mark.parametrize(
+    ("seed", "flag"),
+    [(98, "--ranks=1"), (1033, "--ranks=2"), (1087, "--nfs"), (1891, "--ranks=1"), (2015, "--ranks=1")],
+    ids=[
+        "a resume from a copy",
+        "a complete file whose write had not returned",
+        "the same with safetensors",
+        "an index that is written later",
+        "the same in the first save",
+    ],
+)
+def test_hooks_stop_only_the_restarts_that_mix_two_steps(seed: int, flag: str) -> None:
+    try_scripts(seed, 1, flag)
 
 
 @pytest.mark.timeout(1200)
@@ -225,8 +213,8 @@ def test_hooks_lose_no_files_in_thousands_of_random_scripts(first: int) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("ranks", ["1", "2"])
-def test_hooks_lose_no_files_in_hundreds_of_scripts_if_backups_are_copies(ranks: str) -> None:
-    try_scripts(1000, 500, "--copies", "--ranks", ranks)
+def test_hooks_lose_no_files_in_hundreds_of_scripts_on_nfs(ranks: str) -> None:
+    try_scripts(1000, 500, "--nfs", "--ranks", ranks)
 
 
 @pytest.mark.release

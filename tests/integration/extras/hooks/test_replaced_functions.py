@@ -16,7 +16,7 @@ LIST_REPLACED = """
 import json, sys
 from types import FunctionType, ModuleType
 import safetensors.torch, torch.distributed.checkpoint, torch.distributed.launcher.api
-import torchft.manager, transformers.trainer_callback
+import torchft.manager, transformers.trainer_callback, transformers.trainer_utils
 
 def is_replaced(value):
     return type(value) is FunctionType and "/launcher/extras/hooks/" in value.__code__.co_filename
@@ -35,13 +35,14 @@ print(json.dumps([*names.values()]))
 LIBRARY_STUBS = {
     "torchft/manager.py": "class Manager: pass",
     "transformers/trainer_callback.py": "class CallbackHandler:\n    def on_step_end(self): pass",
+    "transformers/trainer_utils.py": "def get_last_checkpoint(folder): pass",
 }
 
 
 @pytest.mark.release
 def test_manual_lists_each_function_that_hooks_replace(tmp_path: Path) -> None:
     for name, text in LIBRARY_STUBS.items():
-        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
 
     result = run_with_hooks(tmp_path, LIST_REPLACED)
