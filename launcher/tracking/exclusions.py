@@ -30,6 +30,7 @@ NON_NODE_CAUSES = {
     Cause.LIGHTHOUSE_LOST,
     Cause.MOVED,
     Cause.MISMATCH,
+    Cause.UNSAFE_RESUME,
 }
 
 

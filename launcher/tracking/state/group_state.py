@@ -84,7 +84,7 @@ class AttemptState:
     """Set if the script did not resume from its checkpoint: that checkpoint's step, path and backup path, and the file
     that the script loaded instead."""
     incomplete_save: tuple[str, str] | None = None
-    """What was moved aside because an earlier attempt's save was incomplete, and its new location."""
+    """The path that an earlier attempt left incomplete and, in a stored run, where it was moved."""
 
     # Metrics reported by the ranks:
     loss: float | None = None
