@@ -230,3 +230,19 @@ def test_torchft_command_is_rejected_after_its_python_file_is_edited(clone: Work
     finally:
         shell.launcher("cancel", "--now", terminal.run().name)
         terminal.wait_for_exit(60)
+
+
+def test_make_keeps_the_environment_until_the_run_is_cancelled(clone: Workspace) -> None:
+    shutil.copy(REPOSITORY / "Makefile", clone.root)
+    (clone.root / ".env").unlink(missing_ok=True)
+    (clone.root / ".env").symlink_to(sys.prefix)  # `make clean` deletes only this link.
+    shell = clone.with_env({"TFT_LIGHTHOUSE_PORT": PORT})
+    job = submit_run(shell, "configs/debug-cpu.toml", "--replicas=1", "--sbatch-flags=--hold")
+
+    error = shell.sh("bash", "-c", "! make clean 2>&1")
+
+    assert f"in use by tft-{job}" in error
+    assert (clone.root / ".env").exists()
+    shell.sh("bash", "-ec", commands_in(error)[0].replace("RUN", f"tft-{job}"))
+    shell.sh("make", "clean")
+    assert not (clone.root / ".env").exists()

@@ -27,7 +27,7 @@ import psutil
 from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
 from launcher.train.metrics.callbacks import after_step
 
-LAYERS = 2
+LAYERS = 1 if os.path.exists("one layer") else 2
 spec = get_train_spec("llama3")
 sizes = replace(spec.model_args["debugmodel"], dim=32, n_heads=2, n_layers=LAYERS)
 register_train_spec("mine", replace(spec, model_args={"tiny": sizes}))
@@ -67,6 +67,7 @@ def start(workspace, tmp_path):
     yield start_run
     for terminal in terminals:
         terminal.process.kill()
+    (workspace.root / "one layer").unlink(missing_ok=True)
     (workspace.root / "mine.py").unlink(missing_ok=True)  # It would hide other tests' modules of that name.
 
 
@@ -88,26 +89,34 @@ def finding_kinds(workspace, run, code=0):
 
 def test_only_group_keeps_its_module_and_survives_a_crash_in_its_last_callback(workspace, start):
     terminal, run = start(1)
-    (workspace.root / "mine.py").write_text(MODULE.replace("LAYERS = 2", "LAYERS = 1  # The next ablation."))
+    (workspace.root / "mine.py").write_text(MODULE.replace("else 2", "else 1  # The next ablation."))
     (run.path / "crash at the end").touch()
     assert finish(terminal, run) == 0, terminal.text
     assert [event.step for event in events(run, "loaded")] == [4, 8]
     assert finding_kinds(workspace, run) == {"edit_not_applied", "callback_incomplete"}
 
 
-def test_only_group_stops_at_once_after_an_edit_if_a_purge_has_deleted_its_copy(workspace, start):
+def test_only_group_stops_after_an_edit_if_a_purge_has_deleted_its_copy(workspace, start):
     terminal, run = start(1)
-    signature = run.signature.read_text()
     (workspace.root / "mine.py").write_text(f"{MODULE}# A comment.\n")
     shutil.rmtree(run.modules)
+    assert finish(terminal, run) != 0
+    assert "changed since the run started: module mine" in terminal.text
+
+
+def test_only_group_stops_at_once_after_an_edit_that_removes_a_layer(workspace, start):
+    terminal, run = start(1)
+    signature = run.signature.read_text()
+    (workspace.root / "one layer").touch()  # The run keeps its module, but not the files that the module reads.
     assert finish(terminal, run) != 0
     assert [event.get("cause") for event in events(run, "exit")][1:] == ["MISMATCH"]
     assert sorted(os.listdir(run.checkpoints)) == ["step-2", "step-4"]
     assert run.signature.read_text() == signature
 
+    (workspace.root / "one layer").unlink()
     (workspace.root / "mine.py").write_text(MODULE.replace("step.step == 5", "False"))
     advice = f"submit --resume {run.name} --cluster local"
-    assert f"launcher {advice}`" in terminal.text
+    assert f"Undo the change and run `launcher {advice}`" in terminal.text
     workspace.with_env({"TFT_RANKS_PER_NODE": "1"}).launcher(*advice.split(), timeout=200)
 
 

@@ -19,8 +19,8 @@ from tests.support.runs import MANIFEST
 
 NEW_DECLARATIONS = """
     shared: float = setting(1.0, "text", stored=Stored.RECORDED, inherited=Inherited.ALWAYS, to_ranks=True)
-    personal: str = setting("", "text", stored=Stored.RECORDED, inherited=Inherited.FROM_OWN_RUN, to_ranks=True)
-    compared: int = setting(7, "text", stored=Stored.RECORDED, to_ranks=True)
+    personal: str = setting("", "text", to_ranks=True)
+    compared: int = setting(7, "text", stored=Stored.RECORDED, inherited=Inherited.NEVER, to_ranks=True)
 """
 GENERATE = "from tests.support import rank_fields; rank_fields.assert_rank_fields_are_current()"
 SUBMIT_AND_RESUME = """

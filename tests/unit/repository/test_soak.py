@@ -60,7 +60,7 @@ def test_only_a_failed_soak_keeps_its_logs(tmp_path, monkeypatch, has_passed) ->
     with arena.Arena(logs=logs).run(1, {}) as training:
         ranks = training.dir.rank_log_dir(0, 1)
         ranks.mkdir(parents=True)
-        for path in training.dir.events(0), ranks / "stacks.0.txt", training.dir.arguments:
+        for path in training.dir.events(0), ranks / "stacks.0.txt", training.dir.record:
             path.touch()
 
     with pytest.raises(SystemExit) as verdict:
