@@ -18,7 +18,7 @@ LABELLED_SECRET_PATTERN = re.compile(
 )
 #: Matches the names of the config fields that contain a secret, but not ``tokenizer_path`` or ``max_tokens``.
 SECRET_FIELD_PATTERN = re.compile(
-    r"(?i)(secret|token|passw(or)?d|credentials?|(^|[_-]|api|access|private|secret)key|webhook|jwt)$"
+    r"(?i)(secret|token|passw(or)?d|credentials?|(^|[_-]|api|access|private|secret)key|webhook([_-]?url)?|jwt)$"
 )
 #: Matches the start of a URL and its password, which may contain an unescaped "@".
 URL_PASSWORD_PATTERN = re.compile(r"(://[^\s/:]*:)[^\s/]+(?=@)")

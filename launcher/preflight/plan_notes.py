@@ -5,9 +5,6 @@ from __future__ import annotations
 from launcher.preflight.checks import PreflightResult
 from launcher.preflight.summary import Topic
 
-#: A resume's plan quotes these commands if they change. They may contain a secret, and checkpoints contain the notes.
-COMMAND_OPTIONS = ("--on-alert", "--after-checkpoint")
-
 
 def select_plan_lines(training: PreflightResult) -> list[str]:
     """Return the facts that only the report shows."""
@@ -25,10 +22,7 @@ def select_plan_notes(training: PreflightResult) -> list[str]:
 
 
 def _select_lines(training: PreflightResult, topics: set[Topic]) -> list[str]:
-    notes = []
-    for topic, text in training.summary:
-        if topic in topics and not any(option in text for option in COMMAND_OPTIONS):
-            notes.append(f"{topic.value}: {text}")
+    notes = [f"{topic.value}: {text}" for topic, text in training.summary if topic in topics]
     return [*notes, *training.messages]
 
 

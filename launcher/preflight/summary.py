@@ -60,6 +60,8 @@ def describe_checkpoints(config: JobConfig, settings: Settings, parameters: int)
     text = f"every {config.checkpoint.interval:,} steps, keeping {f'the latest {kept}' if kept else 'all'}"
     if kept and settings.keep_every:
         text += f" and one every {settings.keep_every:,} steps"
+    if settings.storage:
+        text += f", uploaded to {settings.storage}"
     if not parameters:
         return text
 

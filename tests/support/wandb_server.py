@@ -71,6 +71,7 @@ class WandbServer:
         """The level of each alert, by title."""
         self.views: list[dict[str, Any]] = []
         self.requests = 0
+        self.bodies: list[bytes] = []
 
         self._lock = threading.Lock()
         self._http = _HttpServer(("127.0.0.1", 0), _Handler)
@@ -219,6 +220,7 @@ class _Handler(BaseHTTPRequestHandler):
         if self.headers.get("Content-Encoding") == "gzip":
             body = gzip.decompress(body)
         wandb.requests += 1
+        wandb.bodies.append(body)
         received_at = time.monotonic()
         while time.monotonic() < received_at + wandb.delay:
             time.sleep(0.05)

@@ -15,10 +15,10 @@ import shutil
 from pathlib import Path
 
 from launcher.checkpoints.on_disk import METADATA_FILE, checkpoint_problem, save_id
-from launcher.checkpoints.run_files import without_commands
 from launcher.common.errors import UsageError
 from launcher.extras.object_storage import OnProgress
 from launcher.extras.object_storage.remote_folder import RemoteFolder
+from launcher.run.run_secrets import shareable_copy
 
 #: Name prefix of the marker that identifies the save to which the files in its folder belong.
 SAVE_MARKER_PREFIX = ".save-"
@@ -52,9 +52,10 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
         existing = {}
         storage.write(f"{name}/{marker}", b"The checkpoint is complete if there is a file .metadata.\n")
 
-    if size := sizes.pop("run.json", 0):  # Earlier versions saved the commands in their checkpoints.
-        storage.write(f"{name}/run.json", without_commands((checkpoint / "run.json").read_bytes()))
-        on_progress(size)
+    for file in ("run.json", "config.toml"):  # Earlier versions saved secrets in them.
+        if size := sizes.pop(file, 0):
+            storage.write(f"{name}/{file}", shareable_copy(checkpoint / file))
+            on_progress(size)
     for file, size in sorted(sizes.items()):
         if existing.get(file) == size:
             on_progress(size)

@@ -33,6 +33,7 @@ from launcher.monitor.display import run_metrics
 from launcher.monitor.display.screen import describe_speed, service_phrases
 from launcher.preflight.summary import Topic
 from launcher.run.manifest import Manifest
+from launcher.run.run_secrets import for_display
 from launcher.tracking.state.incidents import Incident
 from launcher.tracking.state.run_state import RunState
 
@@ -47,6 +48,7 @@ MAX_THROUGHPUT_POINTS = 100
 def render_html(history: RunHistory) -> str:
     """Render the report, escaping all text from logs."""
     state = history.state
+    manifest = for_display(state.manifest)
     earlier = history.earlier
     group_incidents = [incident for incident in state.incidents if incident.replica is not None]
     outage_times = [(incident.first_symptom_at, incident.recovered_at or history.end) for incident in group_incidents]
@@ -69,7 +71,7 @@ def render_html(history: RunHistory) -> str:
     return _load_template().render(
         history=history,
         state=state,
-        manifest=state.manifest,
+        manifest=manifest,
         verdict=verdict,
         was_stopped=was_stopped,
         services=service_phrases(history.snapshot),
@@ -85,8 +87,8 @@ def render_html(history: RunHistory) -> str:
         incidents=incidents,
         restarts=_timed_restarts(state),
         startup_phases=median_startup_phases(state),
-        flags=effective_flags(state.manifest.extra_args, without=RESUME_FIELDS),
-        plan=_plan_by_topic(state.manifest),
+        flags=effective_flags(manifest.extra_args, without=RESUME_FIELDS),
+        plan=_plan_by_topic(manifest),
         loss=_plot_each_width(
             partial(plots.plot_by_step, history.losses, outage_steps, history.validation, earlier=earlier.losses)
         ),

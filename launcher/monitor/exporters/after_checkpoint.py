@@ -12,13 +12,14 @@ import sys
 import time
 from pathlib import Path
 
+from launcher.common.errors import KitError
 from launcher.common.events import append_events
 from launcher.common.events.event_types import AfterCheckpointEvent
-from launcher.common.logs import ignore_errors
+from launcher.common.logs import ignore_errors, plain_logger
 from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.finding import make_finding
 from launcher.monitor.exporters.alerts import send_alert
-from launcher.monitor.exporters.event_commands import AfterCheckpointHook
+from launcher.monitor.exporters.event_commands import COMMAND_VARIABLE, SHELL_ARGV, AfterCheckpointHook, restore_command
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import is_guardian_running
 from launcher.tracking.published_status import MAX_AGE_SECONDS, read_published_status
@@ -31,7 +32,12 @@ def main(run: RunDir, mark: Path) -> None:
     with ignore_errors(OSError):  # The file system may not support locks.
         fcntl.flock(held, fcntl.LOCK_EX)
 
-    code = subprocess.call(run.manifest().after_checkpoint, shell=True)  # noqa: S602 - the user's own
+    try:
+        command = restore_command(run.manifest().after_checkpoint, run)
+        code = subprocess.call(SHELL_ARGV, env={**os.environ, COMMAND_VARIABLE: command})
+    except KitError as error:
+        plain_logger.error(f"error: {error}")
+        code = error.exit_code
     try:
         if code:
             _report_failure(run, AfterCheckpointHook(run).describe_failure(int(os.environ["STEP"]), code))

@@ -27,7 +27,7 @@ def test_print_step_samples_decodes_samples_and_rejects_invalid_step_or_changed_
         f'[training]\ndataset_path = "{tmp_path}/data"\nseq_len = 4\n[model]\nhf_assets_path = "{tmp_path}"\n'
     )
     run = Outputs(tmp_path / "outputs").run_for_array(50)
-    run.create(replace(MANIFEST, tokens_per_step=8, steps=3), config)
+    run.create(replace(MANIFEST, tokens_per_step=8, steps=3), config.read_text())
 
     original_handler = signal.getsignal(signal.SIGPIPE)
     try:
@@ -43,7 +43,7 @@ def test_print_step_samples_decodes_samples_and_rejects_invalid_step_or_changed_
         print_step_samples(run, 4, full=False)
     dataset = {"name": "data", "share": 1.0, "tokens": 90, "read": 0}
     run.manifest_path.unlink()
-    run.create(replace(MANIFEST, tokens_per_step=8, steps=3, datasets=[dataset]), config)
+    run.create(replace(MANIFEST, tokens_per_step=8, steps=3, datasets=[dataset]), config.read_text())
     with pytest.raises(UsageError, match=r"data had 90 tokens and now has 100"):
         print_step_samples(run, 2, full=False)
 

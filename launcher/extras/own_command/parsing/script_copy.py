@@ -40,7 +40,7 @@ def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
         and not uses_container(words)
         and os.path.isfile(words[command_script_index(words)])
     ):
-        create_once(run.script, rewrite_bash_source(text))
+        create_once(run.script, rewrite_bash_source(text), mode=0o600)
 
 
 def with_script_copy(words: Sequence[str], copy: Path) -> list[str]:
