@@ -7,6 +7,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from launcher.common.secret_values import SecretHider
 from launcher.common.system import Echo
 from launcher.config import flag_lists, titan_config
 from launcher.config.extra_fields import RESUME_FIELDS, with_datasets_as_strings
@@ -14,6 +15,7 @@ from launcher.config.ignored_fields import SEMI_SYNC_FIELDS, fields_set_by
 from launcher.config.settings import Settings
 from launcher.preflight import defaults
 from launcher.preflight.saved_run import SavedRun
+from launcher.run.run_secrets import read_secrets
 
 #: The fields that select the checkpoint to start from.
 LOAD_FIELDS = ("checkpoint.initial_load_path", "checkpoint.initial_load_model_only")
@@ -46,9 +48,10 @@ def select_inherited_flags(run: SavedRun, old_config: Path | None, settings: Set
         overridden = (run.flags.keys() & in_file.keys()) - dropped - flag_lists.flags_by_field(settings.flags).keys()
         for name in sorted(overridden):
             if (value := attrgetter(name)(base)) != in_file[name]:
+                value, other = SecretHider([read_secrets(run.files)]).value(name, (value, in_file[name]))
                 echo(
                     f"{name} stays {value!r}, from a flag of {run.name}, although {settings.config} has "
-                    f"{in_file[name]!r}: to change it, pass the flag again"
+                    f"{other!r}: to change it, pass the flag again"
                 )
 
     flags = flag_lists.effective_flags(flags, without=dropped)
