@@ -116,7 +116,8 @@ def _describe_outcome(snapshot: Snapshot, incident: Incident) -> str:
         return f"{outcome}; rolled back to {incident.rollback}"
 
     is_pause_unknown = "survivor_stall_s" in unknown
-    has_pause = incident.others_paused_s or is_pause_unknown
+    has_training_begun = snapshot.state.quorum.has_events or bool(snapshot.state.goodput.last_commit)
+    has_pause = incident.others_paused_s or (is_pause_unknown and has_training_begun)
     if snapshot.state.manifest.uses_torchft and has_pause:
         pause = "for an unknown time" if is_pause_unknown else format_duration(incident.others_paused_s)
         outcome += f"; the others paused {pause}"

@@ -209,6 +209,8 @@ def on_validation(state: RunState, group: GroupStatus, event: ValidationEvent) -
     name = str(event.dataset)
     step = int(event.step)
     loss = float(event.loss)
+    if state.from_standalone_logs and state.progress.validation.get(name) == (step, loss):
+        return None  # Each of torchtitan's ranks logs the result, with its own timestamp.
     if not state.progress.logged_steps.try_add(event, group.latest_attempt.quorum_id):
         return None
     state.progress.validation[name] = step, loss

@@ -182,6 +182,19 @@ def test_crash_before_the_first_quorum_is_shown_with_its_error(replay, layout: s
     assert print_status(Watcher.for_log_files(monitor.folder / LIGHTHOUSE, [monitor.folder / "logs"]), echo=print) == 3
 
 
+def test_crash_before_the_first_quorum_pauses_no_other_group(replay) -> None:
+    monitor = replay(load_job("no-tokenizer"), START + 600).run_until(START + 610)
+    output: list[str] = []
+    print_status(Watcher.for_log_files(monitor.folder / LIGHTHOUSE, [monitor.folder / "logs"]), echo=output.append)
+    assert "no recovery" in " ".join(" ".join(output).split())
+    assert "paused" not in " ".join(output)
+
+
+def test_validation_loss_that_several_ranks_log_is_reported_once(replay) -> None:
+    monitor = replay(load_job("validation"), START + 4000).run_until(START + 4010)
+    assert sum("after step 60" in notice for notice in monitor.notices) == 1
+
+
 def test_second_crash_is_shown_with_its_own_error(replay) -> None:
     first = load_job("no-tokenizer", job_id=52, start=START - 60)
     second = [line._replace(text=line.text.replace("'missing'", "'typo'")) for line in load_job("no-tokenizer")]
