@@ -382,23 +382,6 @@ def test_advice_for_a_corrupt_first_save_selects_the_checkpoint_that_the_run_res
     assert follow_advice("tft-3", *resume(shard.parent)) == source
 
 
-@pytest.mark.usefixtures("one_rank")
-def test_late_optimizer_state_is_dropped_with_a_warning_only_if_the_code_is_unchanged(trainer, tmp_path, capsys):
-    flags = "--checkpoint.enable", FLAGS[-1], "--model.name=late_ema"
-    trainer(*flags).run()
-    assert trainer(*flags).completed_steps == 4
-    assert re.search(r"start anew, because .* first step: optimizer\..*\.ema", capsys.readouterr().err)
-
-    signature = tmp_path / "run/checkpoint/step-4/signature.json"
-    edited = {**json.loads(signature.read_text()), "module tests.support.edited_models": "sha256:0"}
-    signature.write_text(json.dumps(edited))
-    with pytest.raises(RankExit, match=r"\.ema would be dropped\. Undo the change"):
-        trainer(*flags)
-    signature.unlink()
-    with pytest.raises(RankExit, match=r"\.ema would be dropped"):
-        trainer(*flags)
-
-
 def test_flipped_bit_anywhere_in_a_stored_tensor_raises_no_other_error_than_corruption(tmp_path):
     import torch
     import torch.distributed.checkpoint as dcp

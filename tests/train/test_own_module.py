@@ -40,7 +40,7 @@ register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), model_
 OWN_OPTIMIZER = """from torchtitan.components.optimizer import OptimizersContainer as Container
 from torchtitan.protocols.train_spec import get_train_spec, register_train_spec
 class Mine({base}):
-    def {method}(self): ...
+    def state_dict(self): return {result}
 build = lambda parts, *_: {build}
 register_train_spec("mine", dataclasses.replace(get_train_spec("llama3"), build_optimizers_fn=build))
 """
@@ -164,15 +164,32 @@ def test_weight_that_init_weights_omits_is_named(check: Check, line: str, flag: 
     assert ["init_weights does not set added.weight. " in problem for problem in problems] == [True] * is_rejected
 
 
-@pytest.mark.parametrize("method", ["state_dict", "step"])
+CONTAINER = {"base": "Container", "build": "Mine(parts, torch.optim.AdamW, {})"}
+INNER = {"base": "torch.optim.AdamW", "build": "Container(parts, Mine, {})"}
+
+
 @pytest.mark.parametrize(
-    ("base", "build"),
-    [("Container", "Mine(parts, torch.optim.AdamW, {})"), ("torch.optim.AdamW", "Container(parts, Mine, {})")],
+    ("parts", "result", "is_rejected"),
+    [
+        (CONTAINER, "super().state_dict() | dict(extra=1)", True),
+        (CONTAINER, "dict(super().state_dict())", False),
+        (INNER, "super().state_dict() | dict(extra=[1])", True),
+        (INNER, "super().state_dict() | dict(extra=1)", False),
+        (INNER, "self.needs_a_gpu", False),
+    ],
 )
-def test_own_state_dict_of_an_optimizer_gets_a_warning(check: Check, base: str, build: str, method: str) -> None:
-    result = check(OWN_OPTIMIZER.format(base=base, build=build, method=method), "--model.name=mine")
+def test_state_dict_is_rejected_only_if_it_adds_state_that_would_be_lost(
+    check: Check, parts: dict[str, str], result: str, is_rejected: bool
+) -> None:
+    problems = check(OWN_OPTIMIZER.format(**parts, result=result), "--model.name=mine")["problems"]
+    assert ["Mine.state_dict adds 'extra'" in problem for problem in problems] == [True] * is_rejected
+
+
+def test_resume_may_keep_a_state_dict_that_adds_state(check: Check) -> None:
+    resume = "--checkpoint.initial_load_path=step-1", "--checkpoint.no_initial_load_model_only"
+    result = check(OWN_OPTIMIZER.format(**INNER, result="dict(extra=[1])"), "--model.name=mine", *resume)
     assert not result["problems"]
-    assert ("never calls Mine.state_dict" in result["note"]) == (method == "state_dict")
+    assert "warning: Mine.state_dict adds 'extra'" in result["note"]
 
 
 @pytest.mark.parametrize("is_custom", [False, True])

@@ -51,7 +51,7 @@ def find_rank_specific_state(state: Iterable[tuple[str, torch.Tensor]]) -> str:
 
     A checkpoint stores only one rank's copy of such a tensor.
     """
-    own = {name: _hash_bytes(tensor) for name, tensor in state if not isinstance(tensor, DTensor)}
+    own = {name: hash_bytes(tensor) for name, tensor in state if not isinstance(tensor, DTensor)}
     ranks: list[dict[str, str]] = [{}] * dist.get_world_size()
     dist.all_gather_object(ranks, own)
     for hashes in ranks:
@@ -61,14 +61,14 @@ def find_rank_specific_state(state: Iterable[tuple[str, torch.Tensor]]) -> str:
     return ""
 
 
-def _hash_bytes(tensor: torch.Tensor) -> str:
+def hash_bytes(tensor: torch.Tensor) -> str:
     content = local_shard(tensor.detach()).cpu().contiguous().view(-1).view(torch.uint8)
     return hashlib.sha256(content.numpy().data).hexdigest()
 
 
-def uncarried_state_error(problem: str) -> RankExit:
+def uncarried_state_error(problem: str, cause: Cause = Cause.ARGUMENTS) -> RankExit:
     return RankExit(
         f"error: {problem}, so a heal or a resume would change its steps. Keep all state in "
         "optimizer.state[parameter], as numbers or as tensors that the first step creates (docs/guides/extending.md)",
-        Cause.ARGUMENTS,
+        cause,
     )

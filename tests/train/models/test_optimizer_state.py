@@ -221,13 +221,76 @@ def test_container_is_rejected_only_if_its_own_state_changes_the_steps(is_hook: 
     assert harmless.named_state(0, 0).keys() == plain.named_state(0, 0).keys()
 
 
-def test_state_that_a_container_adds_to_adam_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    def add_average(adam: Any) -> None:
-        for weight, state in adam.state.items():
-            state.setdefault("ema", weight.detach().clone())
+def add_average(adam: Any, first_step: int) -> None:
+    for weight, state in adam.state.items():
+        if state["step"] >= first_step:
+            average = state.setdefault("ema", weight.detach().clone())
+            weight.detach().lerp_(average.lerp_(weight.detach(), 0.1), 0.5)
 
-    adam_in_container(add_average)
-    assert "adds state['ema'], which starts at zero" in capsys.readouterr().err
+
+def build_averaging(first_step: int, *, in_container: bool) -> tuple[Any, Any]:
+    """Return a model, and the plain module and optimizer whose steps it must take."""
+    from torchtitan.components.optimizer import OptimizersContainer
+
+    class Container(OptimizersContainer):
+        def step(self) -> None:
+            super().step()
+            add_average(self.optimizers[0], first_step)
+
+    def with_hook(groups: Any, lr: float) -> Any:
+        adam = torch.optim.AdamW(groups, lr)
+        adam.register_step_post_hook(lambda *_: add_average(adam, first_step))
+        return adam
+
+    model = build_model(torch.optim.AdamW, container=Container) if in_container else build_model(with_hook)
+    return model, build_plain(with_hook)
+
+
+@pytest.mark.parametrize("in_container", [False, True])
+@pytest.mark.parametrize("first_step", [1, 2, 3])
+@pytest.mark.parametrize("stop", [1, 4])
+def test_late_tensor_survives_a_heal_and_a_load(tmp_path: Path, in_container: bool, first_step: int, stop: int) -> None:
+    source, (module, optimizer) = build_averaging(first_step, in_container=in_container)
+    scheduler = LambdaLR(optimizer, SCHEDULES)
+    expected = []
+    for step in range(7):
+        expected.append(update(module, optimizer, step))
+        scheduler.step()
+
+    new, ahead, resumed = (build_averaging(first_step, in_container=in_container)[0] for _ in range(3))
+    train(source, range(stop))
+    train(ahead, range(5))
+    for healed in new, ahead:
+        with healed.adopt_optimizer_types(source.late_optimizer_types()):
+            for tensor, received in zip(healed.state(), source.state(), strict=True):
+                tensor.detach().copy_(received)
+    dcp.save(source.named_state(stop, 0), checkpoint_id=tmp_path)
+    resumed.load(tmp_path, is_own=True)
+    for model in source, new, ahead, resumed:
+        assert train(model, range(stop, 7)) == expected[stop:]
+        assert not model.find_uncarried_state()
+
+
+@pytest.mark.parametrize(("own_steps", "source_steps"), [(2, 4), (4, 2)])
+def test_failed_heal_leaves_the_late_tensors_unchanged(own_steps: int, source_steps: int) -> None:
+    model, undisturbed, source = (build_averaging(3, in_container=False)[0] for _ in range(3))
+    for each, steps in (model, own_steps), (undisturbed, own_steps), (source, source_steps):
+        train(each, range(steps))
+    with pytest.raises(ConnectionError), model.adopt_optimizer_types(source.late_optimizer_types()):
+        raise ConnectionError
+    assert train(model, range(own_steps, 6)) == train(undisturbed, range(own_steps, 6))
+
+
+@pytest.mark.parametrize(
+    ("late", "problem"),
+    [(torch.Generator(), "keeps a Generator"), ([torch.ones(1)], "adds the nested tensor state['extra.0']")],
+)
+def test_state_that_cannot_be_carried_is_reported_in_the_step_that_adds_it(late: object, problem: str) -> None:
+    model = build_model(partial(Counting, extra=lambda _, step: late if step >= 3 else None))
+    train(model, range(2))
+    assert not model.find_uncarried_state()
+    train(model, range(2, 3))
+    assert problem in model.find_uncarried_state()
 
 
 def test_scheduler_with_its_own_state_is_rejected() -> None:
