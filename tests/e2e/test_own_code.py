@@ -31,7 +31,6 @@ def add_cache(step):
 """
 BUGGY_OPTIMIZER = """import tiny_llama, torch
 torch.optim.AdamW.step = lambda self: 1 / 0
-torch.optim.AdamW.state_dict = lambda self: {}
 """
 #: This exceeds the stall timeout, and the groups differ by more than the all-reduce timeout.
 SLOW_CALLBACK = """
@@ -83,10 +82,12 @@ def test_rehearsal_of_all_six_changes_reaches_the_weights_of_an_undisturbed_run(
 @pytest.mark.release
 def test_rehearsal_prints_the_traceback_of_a_crash_and_leaves_a_failed_run(workspace: Workspace) -> None:
     (workspace.root / "buggy.py").write_text(BUGGY_OPTIMIZER)
-    command = "python examples/rehearse.py --experimental.custom_import buggy 2>&1; echo exit code $?"
+    command = (
+        "python examples/rehearse.py --experimental.custom_import buggy --training.max_norm 0 2>&1; echo exit code $?"
+    )
     output = workspace.sh("bash", "-c", command, timeout=200)
     assert re.search(
-        r'never calls AdamW.state_dict.*buggy.py", line 2.*ZeroDivisionError.*FAILED: .*exit code 1', output, re.DOTALL
+        r'gradients are not clipped.*buggy.py", line 2.*ZeroDivisionError.*FAILED: .*exit code 1', output, re.DOTALL
     )
     assert Run(workspace.outputs.find(None)).status()["verdict"] == "failed"
 
@@ -135,3 +136,21 @@ def test_tensor_that_one_rank_added_is_named_without_blaming_the_node(workspace:
         events = terminal.run().events(1).read_text()
     assert '"cause":"MISMATCH"' in events
     assert "failures on" not in events
+
+
+@pytest.mark.release
+def test_export_of_the_example_needs_as_llama_even_after_an_edit(workspace: Workspace) -> None:
+    module = workspace.root / "edited_later.py"
+    module.write_text((REPOSITORY / "examples/my_training.py").read_text())
+    options = "configs/debug-cpu.toml", "--cluster=local", "--device=cpu", "--replicas=1", "--ranks-per-node=1"
+    model = "--experimental.custom_import=edited_later", "--model.name=capped_llama"
+    workspace.launcher("submit", *options, "--", *model, "--training.steps=2", "--checkpoint.enable", timeout=200)
+    folder = workspace.outputs.find(None).exports / "step-2"
+    module.write_text(module.read_text().replace("def forward(", "def unused("))
+
+    output = workspace.sh("bash", "-c", "python -m launcher export 2>&1; echo exit code $?", timeout=200)
+    assert re.search(r"its own forward pass .*--as-llama.*exit code 2", output, re.DOTALL)
+    assert [file.name for file in folder.glob("config*")] == ["config.llama.json"]
+    assert (folder / "model.safetensors").is_file()
+    workspace.launcher("export", "--as-llama", timeout=200)
+    assert [file.name for file in folder.glob("config*")] == ["config.json"]
