@@ -3,6 +3,7 @@
 import json
 import shlex
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,11 +15,13 @@ from launcher.extras.report.page import render_html
 from launcher.extras.report.run_history import read_history
 from launcher.jobs.run_checkpoints import locate_checkpoint
 from launcher.jobs.run_table import _print_rows
-from launcher.preflight.branches import describe_name_takeover, find_ancestors
+from launcher.preflight.branches import find_ancestors
 from launcher.preflight.saved_run import SavedRun
 from launcher.run.directory import Outputs
 from tests.support import resumes
 from tests.support.resumes import submit, write_tokenizer
+
+COOLDOWN = "--lr_scheduler.decay_ratio=0.5"
 
 
 @pytest.fixture
@@ -36,15 +39,33 @@ def select(name):
     return locate_checkpoint(Outputs(Path("outputs")), name, None, messages.append).run.name, messages
 
 
-def test_name_selects_the_latest_run_and_names_the_other_branch(main):
-    cooldown = submit(resume=main.run.checkpoints / "step-20")
-    assert "takes over the name main from tft-1" in describe_name_takeover(cooldown.run.manifest(), Path("outputs"))
-    cooldown.save(30)
+def test_name_selects_a_rollback_and_names_the_abandoned_run(main):
+    rollback = submit(resume=main.run.checkpoints / "step-20", skip=5)
+    rollback.save(30)
     name, (warning,) = select("main")
-    assert name == cooldown.name
+    assert name == rollback.name
     assert "using tft-2 (step 30)" in warning
     assert "specify tft-1 (step 40)" in warning
     assert select("tft-2") == ("tft-2", [])
+
+
+@pytest.mark.parametrize("flag", [COOLDOWN, "--training.steps=40"])
+def test_branch_gets_its_own_name(main, flag):
+    branch = submit(flag, resume=main.run.checkpoints / "step-20")
+    assert "its default name is main-20" in branch.text
+    branch.save(30)
+    assert select("main") == (main.name, [])
+    assert select("main-20") == (branch.name, [])
+    assert submit(resume="main-20").run.job_name() == "main-20"
+    assert submit(flag, resume=main.run.checkpoints / "step-20", name="mine").run.job_name() == "mine"
+
+
+@pytest.mark.parametrize(("is_active", "name"), [(True, "main-40"), (False, "main")])
+def test_cooldown_from_the_latest_checkpoint_is_a_branch_while_its_parent_trains(main, monkeypatch, is_active, name):
+    task = SimpleNamespace(is_active=is_active, state="RUNNING" if is_active else "FAILED")
+    monkeypatch.setattr("launcher.slurm.commands.Slurm.tasks", lambda *_: [task])
+    assert submit(COOLDOWN, resume="tft-1").run.job_name() == name
+    assert submit(resume="tft-1").run.job_name() == "main"
 
 
 def test_report_names_the_other_branch(main, monkeypatch, capsys):
@@ -63,7 +84,6 @@ def test_resume_does_not_call_an_earlier_branch_its_continuation(main):
 
 def test_chain_of_resumes_gets_no_warning(main):
     second = submit(resume="main")
-    assert not describe_name_takeover(second.run.manifest(), Path("outputs"))
     second.save(50)
     submit(resume="main").save(60)
     assert select("main") == ("tft-3", [])
@@ -105,14 +125,6 @@ def test_report_shows_the_plan_and_the_ancestors_up_to_each_fork(main, monkeypat
     assert "data_position" not in page
 
 
-@pytest.mark.parametrize("flag", ["--training.local_batch_size=2", "--validation.steps=3"])
-def test_plan_reports_that_validation_reads_other_samples(main, flag):
-    first = submit("--validation.enable", "--validation.dataset=b", "--validation.steps=2", "--validation.seq_len=8")
-    first.save(10)
-    assert "not comparable" not in submit(resume=first.name).text
-    assert "validation losses are not comparable" in submit(flag, resume=first.name).text
-
-
 def test_datasets_with_different_tokenizers_get_advice_that_ends(main):
     write_tokenizer("outputs/assets/a/tokenizer", "three")
     write_tokenizer("outputs/assets/b/tokenizer", "four")
@@ -125,9 +137,32 @@ def test_datasets_with_different_tokenizers_get_advice_that_ends(main):
     assert submit("--training.dataset=a=1,b=1", flag)
 
 
-def test_data_is_accepted_with_a_warning_if_only_reserved_tokens_have_new_names(main):
-    content = json.loads(Path("tokenizer/tokenizer.json").read_text())
-    for folder, name in (("tokenizer", "<|gap|>"), ("outputs/assets/a/tokenizer", "<|reserved_0|>")):
-        Path(folder).mkdir(exist_ok=True)
-        Path(folder, "tokenizer.json").write_text(json.dumps(content | {"added_tokens": [{"id": 2, "content": name}]}))
-    assert "other special tokens" in "".join(submit("--model.hf_assets_path=tokenizer").run.manifest().plan_notes)
+def write_added_token(folder, name, *, is_special):
+    write_tokenizer(folder, "one", "two")
+    file = Path(folder, "tokenizer.json")
+    token = {"id": 2, "content": name, "special": is_special}
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"added_tokens": [token]}))
+
+
+def test_data_is_accepted_if_only_special_tokens_differ(main):
+    write_added_token("tokenizer", "<|user|>", is_special=True)
+    write_added_token("outputs/assets/a/tokenizer", "<|reserved_0|>", is_special=True)
+    assert "tokenizer" not in submit("--model.hf_assets_path=tokenizer").text
+
+
+def test_data_that_was_split_differently_is_rejected_unless_the_run_has_read_it(main):
+    validation = "--validation.enable", "--validation.dataset=b"
+    first = submit("--model.hf_assets_path=tokenizer", *validation)
+    first.save(20)
+    for name in "a", "b", "c":
+        write_added_token(f"outputs/assets/{name}/tokenizer", "word", is_special=False)
+    resumes.write_dataset("outputs/assets/c", 3)
+
+    with pytest.raises(UsageError, match="a was created with a different tokenizer") as error:
+        submit("--model.hf_assets_path=tokenizer")
+    assert submit(str(error.value).split("`")[1])
+    assert submit(resume=first.name)
+    assert submit(replay=first.name)
+    for section in "training", "validation":
+        with pytest.raises(UsageError, match="c was created with a different tokenizer"):
+            submit(f"--{section}.dataset=c", resume=first.name)

@@ -130,7 +130,7 @@ def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() 
             "(with 2 lost, 2 times; with 3 lost, 4 times)"
         ),
         "data: 7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
-        "checkpoints: off, so the weights will be lost when the run ends: add `--checkpoint.enable`",
+        "checkpoints: every 500 steps, keeping the latest 3",
         (
             "reproducibility: the run is not bit-reproducible, and the check for silent data corruption is off: "
             "`--debug.deterministic` enables both, but may slow down the steps"
@@ -514,6 +514,8 @@ class TestMethods:
             "--job.custom_config_module=torchtitan.components.ft.config",
             "--training.steps=40",
             "--fault_tolerance.sync_steps=20",
+            "--checkpoint.enable",
+            "--checkpoint.keep_latest_k=3",
             "--fault_tolerance.semi_sync_method=diloco",
         )
         assert (training.sync_every, len(training.log_lines)) == (20, 8)

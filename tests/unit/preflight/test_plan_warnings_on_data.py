@@ -21,20 +21,33 @@ def advised_flag(run, warning):
     return re.search(rf"warning: .*{warning}.*`(--\S+)`", run.text)[1]
 
 
-def test_second_and_third_stage_warn_of_repeated_samples():
+def test_second_and_third_stage_reshuffle_the_data_that_an_earlier_one_has_read():
+    Path("c.toml").write_text(f"{resumes.CONFIG}[debug]\nseed = 42")
     first = submit()
-    checkpoint = first.save(20)
-    repeating = submit(weights=checkpoint)
-    assert repeating.samples(1, 2) == first.samples(1, 2)
-    second = submit(advised_flag(repeating, f"repeats the samples that {first.name} read from a"), weights=checkpoint)
+    second = submit(weights=first.save(20))
     assert second.samples(1, 2) != first.samples(1, 2)
-    for run in (second, submit("--training.dataset=b", weights=checkpoint), submit(resume=first.name)):
-        assert "repeats" not in run.text
+    assert f"{first.name} has read a in the order of seed 42" in second.text
+    checkpoint = second.save(20)
+    assert submit(resume=second.name).samples(21, 22) == second.samples(21, 22)
+    assert submit(replay=second.name).samples(1, 2) == second.samples(1, 2)
 
     Path("outputs/assets/a").rename("outputs/assets/renamed")
     Path("outputs/assets/a").symlink_to("renamed")
-    third = submit("--training.dataset=renamed=1,b=1", weights=second.save(20))
-    assert advised_flag(third, f"{first.name} read from renamed,") == "--debug.seed=2"
+    third = submit("--training.dataset=renamed=1,b=1", weights=checkpoint)
+    assert [run.config.debug.seed for run in (first, second, third)] == [42, 0, 1]
+
+
+def test_seed_stays_for_a_flag_for_other_data_and_for_a_run_that_has_started_with_it():
+    first = submit()
+    checkpoint = first.save(20)
+    assert submit("--training.dataset=b", weights=checkpoint).config.debug.seed is None
+    repeating = submit("--debug.seed=0", weights=checkpoint)
+    assert repeating.samples(1, 2) == first.samples(1, 2)
+
+    # Versions up to 1.15 repeated the order without a flag.
+    repeating.edit_manifest(extra_args=[flag for flag in repeating.run.manifest().extra_args if "seed" not in flag])
+    assert submit(replay=repeating.name).samples(1, 2) == first.samples(1, 2)
+    assert submit(resume=repeating.save(10)).samples(11, 12) == first.samples(11, 12)
 
 
 @pytest.mark.parametrize(
