@@ -75,7 +75,7 @@ def test_resume_accepts_a_run_or_checkpoint_folder(
 
 
 def test_resume_rejects_run_without_checkpoint(run: RunDir, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"checkpoint\.enable is not set"):
+    with pytest.raises(UsageError, match=r"checkpoint\.enable is off"):
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
