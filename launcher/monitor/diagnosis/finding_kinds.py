@@ -42,7 +42,7 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     ),
     "arguments_differ": FindingKind(
         "warning",
-        "The tasks of one array gave your training script different arguments",
+        "The job script gave the tasks of one array different training arguments",
         "Yes, with the arguments of one task",
         "For a sweep, run `sbatch` once per experiment",
     ),
@@ -283,6 +283,14 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Your script did not resume from its latest checkpoint",
         "Yes, from another state",
         "Make the script load its checkpoint, or pass `--resume-args`",
+    ),
+    "starts_fail": FindingKind(
+        "warning",
+        "A task keeps failing before its launcher starts",
+        "Without that group",
+        "Read its log, and repair what the job script needs",
+        Response.USER_IF_CRITICAL,
+        critical_if="it has failed ten times",
     ),
     "step_fails": FindingKind(
         "critical",
