@@ -143,7 +143,7 @@ def test_export_of_the_example_needs_as_llama_even_after_an_edit(workspace: Work
     module = workspace.root / "edited_later.py"
     module.write_text((REPOSITORY / "examples/my_training.py").read_text())
     options = "configs/debug-cpu.toml", "--cluster=local", "--device=cpu", "--replicas=1", "--ranks-per-node=1"
-    model = "--experimental.custom_import=edited_later", "--model.name=capped_llama"
+    model = "--experimental.custom_import=edited_later", "--model.name=capped_llama", "--model.flavor=debugmodel"
     workspace.launcher("submit", *options, "--", *model, "--training.steps=2", "--checkpoint.enable", timeout=200)
     folder = workspace.outputs.find(None).exports / "step-2"
     module.write_text(module.read_text().replace("def forward(", "def unused("))
