@@ -287,6 +287,8 @@ def test_server_with_tcp_md5_key_accepts_only_signed_connections(servers: list[E
     host, port = servers[0].address
     require_tcp_signature(port, key)
     assert as_nobody(port, 0.5) == "TimeoutError"
+    with pytest.raises(TimeoutError):
+        socket.create_connection((host, port), 0.5, source_address=("127.0.0.3", 0))
     with socket.socket() as client:
         client.setsockopt(socket.IPPROTO_TCP, network.TCP_MD5SIG, key)
         client.connect((host, port))
