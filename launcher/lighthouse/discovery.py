@@ -20,6 +20,9 @@ from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 
 REQUESTED_URL_ADVICE = ". To use another lighthouse, unset TORCHFT_LIGHTHOUSE, and omit the `lighthouse` setting"
+OTHER_OUTPUTS_PROBLEM = (
+    "belongs to another outputs directory (to use it, set the same TFT_OUTPUTS and submit with `sbatch --export=ALL`)"
+)
 
 
 class NoLighthouseError(UsageError):
@@ -101,27 +104,33 @@ def discover_lighthouse(
             f"no lighthouse is published under {outputs.lighthouses}{reason}: run "
             f"`{LAUNCHER} lighthouse up --detach` on the login node, or set TORCHFT_LIGHTHOUSE"
         )
+    folder = LighthouseDir.for_url(outputs, url)
+    if problem := folder.reachability_problem(url):
+        raise NoLighthouseError(unreachable_message(url, problem, outputs.root) + advice)
+    if _requires_secret(url):
+        raise NoLighthouseError(f"the lighthouse at {url} {OTHER_OUTPUTS_PROBLEM}{advice}")
     echo(
         f"using the lighthouse at {url} without a guardian, so nothing restarts a hung group. For a guardian, start "
         f"the lighthouse with `{LAUNCHER} lighthouse up` and the same outputs directory"
     )
-    folder = LighthouseDir.for_url(outputs, url)
-    if problem := folder.reachability_problem(url):
-        raise NoLighthouseError(unreachable_message(url, problem, outputs.root) + advice)
     return url, folder
+
+
+def _requires_secret(url: str) -> bool:
+    """Return True for a lighthouse that the kit has started. Only such a lighthouse reports a name."""
+    with ignore_errors(KitError):
+        return bool(query_name(url))
+    return False
 
 
 def _unusable_reason(url: str) -> str:
     """Return why an unpublished lighthouse is unusable, as a message suffix, or ""."""
+    if _requires_secret(url):
+        return f", and the one at {url} {OTHER_OUTPUTS_PROBLEM}"
     try:
-        has_groups, was_started_by_launcher = bool(query_group_count(url)), bool(query_name(url))
+        has_groups = bool(query_group_count(url))
     except KitError as error:
         return f", and none responds at {url} ({error})"
-    if was_started_by_launcher:
-        return (
-            f", and the one at {url} belongs to another outputs directory "
-            "(to use it, set the same TFT_OUTPUTS and submit with `sbatch --export=ALL`)"
-        )
     return f", and the one at {url} serves another run" if has_groups else ""
 
 

@@ -14,7 +14,6 @@ import threading
 import time
 import urllib.request
 import warnings
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ import pytest
 
 from launcher.common.errors import KitError
 from launcher.common.events import read_events
-from launcher.common.network import free_port, new_tcp_md5_key
+from launcher.common.network import free_port
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import connection_problem, query_group_count
@@ -121,17 +120,14 @@ def test_lighthouse_server_exits_with_killed_supervisor_and_down_cleans_up(
 class QuorumClient:
     """A replica group without a trainer: a torchft manager that requests a quorum five times a second."""
 
-    def __init__(
-        self, number: int, folder: LighthouseDir, connect: Callable[[], socket.socket | None] | None = None
-    ) -> None:
-        """Start the manager. ``connect`` opens a lighthouse connection, by default as the launcher does."""
+    def __init__(self, number: int, folder: LighthouseDir) -> None:
         native = load_native_module()
         self.quorums: list[tuple[int, int]] = []
         """The ID and size of each quorum."""
         self.connect_delay = 0.0
         """Seconds to wait before each connection to the lighthouse."""
         self._folder, self._is_stopped = folder, False
-        relay = Relay(connect or self._connect)
+        relay = Relay(self._connect)
         self._manager = native.ManagerServer(
             replica_id=f"t_{number}:u{number}", lighthouse_addr=f"http://127.0.0.1:{relay.port}",
             hostname="127.0.0.1", bind="127.0.0.1:0", store_addr="", world_size=1,
@@ -220,63 +216,45 @@ def test_all_groups_rejoin_one_quorum_after_lighthouse_server_restart(
         workspace.launcher("lighthouse", "down", *address_options)
 
 
-def claim_lighthouse(folder: LighthouseDir, array_job_id: int, **manifest_fields: Any) -> None:
+def claim_lighthouse(folder: LighthouseDir, array_job_id: int) -> None:
     """Create a run, and claim the lighthouse for it."""
     run = Outputs(folder.path.parent.parent.parent).run_for_array(array_job_id)
-    run.create(
-        Manifest(run=run.name, array_job_id=array_job_id, group_size=2, ranks_per_group=1, config="", **manifest_fields)
-    )
+    run.create(Manifest(run=run.name, array_job_id=array_job_id, group_size=2, ranks_per_group=1, config=""))
     folder._create_record("claim", array_job_id, {"run": array_job_id, "method": "hsdp"})
 
 
-def test_lighthouse_rejects_client_without_secret_only_while_its_run_has_one(
-    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_lighthouse_rejects_client_without_secret(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir, is_claimed: bool
 ) -> None:
-    """This also applies to clients on the same host. A lighthouse that serves no run with a secret accepts torchft's
-    own clients and runs of version 1.4.
-    """
+    """This also applies to clients on the same host, and while the lighthouse serves no run."""
     address_options = ["--host", "127.0.0.1", "--port", port]
     workspace.launcher("lighthouse", "up", *address_options, "--detach")
-    endpoint = ("127.0.0.1", int(port))
     groups: list[QuorumClient] = []
     try:
-        groups += [
-            QuorumClient(0, lighthouse_dir),
-            QuorumClient(1, lighthouse_dir, lambda: socket.create_connection(endpoint)),
-        ]
-        authenticated, unauthenticated = groups
-        eventually(
-            lambda: authenticated.quorum_size == unauthenticated.quorum_size == 2,
-            20,
-            "both clients join while no run is served",
-        )
+        if is_claimed:
+            claim_lighthouse(lighthouse_dir, 1)
+        authenticated = QuorumClient(0, lighthouse_dir)
+        groups.append(authenticated)
+        eventually(lambda: authenticated.quorums, 20, "the client with the secret gets a quorum")
 
-        claim_lighthouse(lighthouse_dir, 1, has_secret=True)
-        eventually(lambda: authenticated.quorum_size == 1, 20, "the client without the secret is disconnected")
-        before = len(unauthenticated.quorums)
+        with pytest.raises((RuntimeError, TimeoutError)):
+            load_native_module().LighthouseClient(f"http://127.0.0.1:{port}", TIMEOUT).heartbeat("t_1:u1", TIMEOUT)
         request = urllib.request.Request(f"http://127.0.0.1:{port}/replica/t_0:u0/kill", method="POST")
         with pytest.raises((http.client.RemoteDisconnected, ConnectionError)):
             urllib.request.urlopen(request, timeout=10)
         count = len(authenticated.quorums)
         eventually(lambda: len(authenticated.quorums) > count + 3, 20, "the authenticated client gets new quorums")
-        assert (authenticated.quorum_size, len(unauthenticated.quorums)) == (1, before)
-        assert "127.0.0.1 was rejected" in lighthouse_dir.supervisor_log.read_text()
+        eventually(lambda: "127.0.0.1 was rejected" in lighthouse_dir.supervisor_log.read_text(), 20, "it is logged")
 
         address = lighthouse_dir.address()
         assert address is not None
         children = psutil.Process(address.pid).children()
         (server,) = [child for child in children if "launcher.lighthouse.server" in child.cmdline()]
         (server_endpoint,) = [each.laddr for each in server.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
-        if new_tcp_md5_key():
+        for source in ("127.0.0.1", "127.0.0.3"):
             with pytest.raises(TimeoutError):
-                socket.create_connection(server_endpoint, 0.5)
-
-        claim_lighthouse(lighthouse_dir, 2)
-        eventually(
-            lambda: authenticated.quorum_size == unauthenticated.quorum_size == 2,
-            20,
-            "both clients join for a run without a secret",
-        )
+                socket.create_connection(server_endpoint, 0.5, source_address=(source, 0))
     finally:
         for group in groups:
             group.stop()

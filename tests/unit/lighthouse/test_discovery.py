@@ -58,12 +58,13 @@ def test_plain_torchft_lighthouse_at_default_url_is_used_only_if_it_responds_and
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
 
-def test_lighthouse_at_default_url_is_rejected_if_it_belongs_to_another_outputs_directory(
-    tmp_path: Path, lighthouse_url: str
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_lighthouse_of_another_outputs_directory_is_rejected_because_its_secret_is_there(
+    tmp_path: Path, is_requested: bool
 ) -> None:
-    relay = Relay(lambda: socket.create_connection(parse_url(lighthouse_url)), name="one")
+    url = f"http://127.0.0.1:{Relay(lambda: None, name='one').port}"
     with pytest.raises(NoLighthouseError, match="belongs to another outputs directory"):
-        discover_lighthouse(Outputs(tmp_path), "", print, f"http://127.0.0.1:{relay.port}")
+        discover_lighthouse(Outputs(tmp_path), url if is_requested else "", print, url)
 
 
 def test_discovery_selects_one_of_several_lighthouses_unless_a_url_is_given(tmp_path: Path, urls: list[str]) -> None:
@@ -128,10 +129,10 @@ def test_lighthouse_is_found_by_a_host_alias(tmp_path: Path, urls: list[str]) ->
 
 
 def test_explicit_lighthouse_url_unknown_to_outputs_directory_is_used_with_a_no_guardian_warning(
-    tmp_path: Path,
+    tmp_path: Path, lighthouse_url: str
 ) -> None:
     messages: list[str] = []
-    url = f"http://127.0.0.1:{Relay(lambda: None, name='of another folder').port}"
+    url = lighthouse_url
     assert discover_lighthouse(Outputs(tmp_path), url, messages.append)[0] == url
     (message,) = messages
     assert message.startswith(f"using the lighthouse at {url} without a guardian")

@@ -165,9 +165,7 @@ def test_relay_rejects_client_that_skips_the_handshake(protected_relay: Relay, p
     assert send_authenticated(protected_relay, payload) == b"a:" + payload
     with contextlib.suppress(ConnectionResetError):
         assert send(protected_relay, payload) == b""
-    assert protected_relay.set_access(allow_anonymous=False) == ("127.0.0.1",), (
-        "the rejected address is reported for the log"
-    )
+    assert protected_relay._access.rejected_addresses == {"127.0.0.1"}, "the address is reported for the log"
 
 
 @pytest.mark.parametrize(
@@ -194,7 +192,7 @@ def test_relay_forwards_request_only_after_valid_client_proof(
             response = client.recv(100)
 
     assert response == (b"a:hello" if is_accepted else b"")
-    assert protected_relay.set_access(allow_anonymous=False) == (() if is_accepted else ("127.0.0.1",))
+    assert protected_relay._access.rejected_addresses == (set() if is_accepted else {"127.0.0.1"})
 
 
 def test_lighthouse_client_rejects_server_proof_for_another_secret_or_address(protected_relay: Relay) -> None:
@@ -226,20 +224,6 @@ def test_relay_serves_name_and_status_without_authentication(servers: list[EchoS
     addresses.append(servers[0].address)
     assert status_problem(url) is None
     assert b"a:" not in send(relay, b"GET /status HTTP/1.1\r\n\r\nPOST /replica/a/kill HTTP/1.1\r\n\r\n")
-
-
-def test_relay_disconnects_anonymous_clients_when_secret_becomes_required(protected_relay: Relay) -> None:
-    """torchft's own clients may use a lighthouse until a run that has the secret claims it."""
-    protected_relay.set_access(allow_anonymous=True)
-    with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=5) as anonymous_client:
-        anonymous_client.sendall(b"GET / HTTP/1.1\r\n")
-        assert anonymous_client.recv(100).startswith(b"a:GET /")
-        assert send_authenticated(protected_relay, b"1") == b"a:1", "authenticated clients are unaffected"
-
-        protected_relay.set_access(allow_anonymous=False)
-        with contextlib.suppress(ConnectionResetError):
-            assert anonymous_client.recv(100) == b""
-    assert send_authenticated(protected_relay, b"2") == b"a:2"
 
 
 def test_lighthouse_client_times_out_if_server_does_not_complete_handshake(servers: list[EchoServer]) -> None:

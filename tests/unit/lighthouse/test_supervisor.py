@@ -22,7 +22,6 @@ from launcher.lighthouse import LighthouseDir, guardian_process, supervisor
 from launcher.lighthouse.guardian_process import GuardianProcess
 from launcher.lighthouse.supervisor import Supervisor
 from launcher.run.directory import Outputs
-from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.recorded_logs import unpack_recording
@@ -220,35 +219,12 @@ def test_lighthouse_supervisor_logs_repeated_disk_error_once_without_raising(
     assert len(logged_lines) == 1, "the error must be logged only once"
 
 
-@pytest.mark.parametrize(
-    ("run_json", "allows_anonymous"),
-    [
-        (None, False),  # the run has just claimed the lighthouse
-        ({"has_secret": True}, False),
-        ({}, True),  # a run of version 1.4
-    ],
-)
-def test_lighthouse_allows_anonymous_clients_only_while_unclaimed_or_claimed_by_run_without_secret(
-    logged_lines: list[str], folder: LighthouseDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
-    run_json: dict[str, Any] | None, allows_anonymous: bool,
-) -> None:  # fmt: skip
-    access_changes: list[bool] = []
-
-    class Relay:
-        def __init__(self, *args: object, **kwargs: object) -> None: ...
-
-        def set_access(self, *, allow_anonymous: bool) -> tuple[str, ...]:
-            access_changes.append(allow_anonymous)
-            return ("10.0.0.9",)
-
-    monkeypatch.setattr(supervisor, "Relay", Relay)
+def test_rejected_client_is_logged_once(
+    logged_lines: list[str], folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor, "Relay", lambda *_, access, **__: access.rejected_addresses.add("10.0.0.9"))
     lighthouse = make_supervisor(folder)
     lighthouse._start_relay()
     lighthouse.poll()
-    folder.claim(7, "hsdp", Slurm(fake_run))
-    if run_json is not None:
-        run = Outputs(folder.path.parent.parent.parent).run_for_array(7)
-        run.create(Manifest(run="tft-7", array_job_id=7, group_size=2, ranks_per_group=1, config="", **run_json))
     lighthouse.poll()
-    assert access_changes == [True, allows_anonymous]
-    assert logged_lines == ["10.0.0.9 was rejected: it did not authenticate with this lighthouse's secret"], "once"
+    assert logged_lines == ["10.0.0.9 was rejected: it did not authenticate with this lighthouse's secret"]
