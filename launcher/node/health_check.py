@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from launcher.common import loopback
 from launcher.common.hardware import infiniband, nvml
 from launcher.common.logs import logger
 from launcher.common.system import call_with_timeout, run
@@ -23,7 +24,7 @@ NODE_CHECK_SCRIPT = Path("slurm/node-check.sh")
 PORTS_SEEN_ACTIVE: set[str] = set()
 
 
-def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | None:
+def check_node(device: str, ranks: int, *, guards_loopback: bool = False, skip_script: bool = False) -> str | None:
     """Check this node's health, and return its problems or None.
 
     ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
@@ -35,6 +36,8 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str | N
         "InfiniBand": _check_infiniband,
         "the local disk": _check_disk,
     }
+    if guards_loopback:
+        checks["the kernel"] = loopback.kernel_problem
     if not skip_script:
         checks[str(NODE_CHECK_SCRIPT)] = _run_check_script
     if device == "cuda" and nvml.is_driver_hung():  # An earlier query has already waited for the full timeout.

@@ -29,6 +29,7 @@ class LighthouseLink:
     def __init__(self, context: TaskContext, send_alert: SendAlert) -> None:
         self._folder = LighthouseDir.for_run(context.run, context.manifest)
         self._fallback_url = context.manifest.lighthouse
+        self._trust_local_users = not context.settings.guards_loopback
         self._outages = OutageHandler(context, send_alert, self._probe)
         self._generations: weakref.WeakKeyDictionary[socket.socket, int] = weakref.WeakKeyDictionary()
         """The generation of the lighthouse at the other end of each connection."""
@@ -45,7 +46,9 @@ class LighthouseLink:
         def connect_if_allowed() -> socket.socket | None:
             return self.connect() if may_connect() else None  # The relay retries after None.
 
-        relay = Relay(connect_if_allowed, retry_interval=RETRY_INTERVAL_SECONDS)
+        relay = Relay(
+            connect_if_allowed, retry_interval=RETRY_INTERVAL_SECONDS, trust_local_users=self._trust_local_users
+        )
         return f"http://127.0.0.1:{relay.port}"
 
     def connect(self) -> socket.socket | None:

@@ -46,8 +46,11 @@ from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.exchange.group_network import GroupNetwork
 from launcher.train.exchange.rendezvous import inet_sockets, open_sockets
 from launcher.train.exchange.state_copy import StateCopy
+from launcher.train.gate.patches import protect_gloo, protect_rendezvous
+from launcher.train.gate.process import Gate
 from launcher.train.membership.heal import plan_waves
 from launcher.train.runtime.recorder import Recorder
+from tests.support.gates import KEY, ThreadGate
 from tests.support.packet_loss import lose_power
 
 TIMEOUT = timedelta(seconds=20)
@@ -78,8 +81,10 @@ class Outcome(TypedDict):
 
 
 class Member:
-    def __init__(self, store_port: int, point: str = "") -> None:
+    def __init__(self, store_port: int, point: str = "", gate_class: type[Gate] = Gate) -> None:
         die_with_parent()
+        protect_gloo()
+        protect_rendezvous(gate_class(KEY))
         os.environ["NCCL_HOSTID"] = f"node-{os.getpid()}"
         self._store_port = store_port
         dist.init_process_group("gloo", rank=0, world_size=1, store=dist.HashStore())
@@ -150,7 +155,7 @@ class Fault:
         """Run the member that fails."""
         die_with_parent()
         self.is_due.wait(10 * PATIENCE_SECONDS)
-        member = Member(store_port, self.point)
+        member = Member(store_port, self.point, ThreadGate if self.kind == "power" else Gate)
         member.join(self.quorum, self.place, 3)
         inject = partial(self._inject, open_sockets())
         is_after_connection = self.point in ("step", "heal")

@@ -22,6 +22,7 @@ from launcher.node.launch_spec import (
 )
 from launcher.node.ranks import Ranks
 from tests.gpu.training import steps
+from tests.support.gates import create_key
 from tests.support.paths import REPOSITORY
 
 RANKS, MICRO_BATCHES = 2, 3
@@ -47,6 +48,7 @@ def start_group(
         "REPLICA_GROUP_ID": str(number),
         "TFT_ATTEMPT": str(attempt),
         "TFT_EVENTS": str(folder / f"{number}.jsonl"),
+        "TFT_KEY_FILE": create_key(folder),
         "TFT_NODE_ADDRESS": "127.0.0.1",
         "TORCHFT_LIGHTHOUSE": address,
     }

@@ -23,6 +23,7 @@ from launcher.common.system import process_identity, wait_until
 from launcher.tracking.state.event_handlers import apply_event
 from launcher.tracking.state.run_state import RunState
 from launcher.train.runtime import injected_faults
+from tests.support.gates import create_key
 from tests.support.numa import assert_rank_binds_to_numa_node_of_its_gpu
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
@@ -112,6 +113,7 @@ class Group:
             **{name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ},
             "TFT_DEVICE": "cpu",
             "TFT_EVENTS": str(self.events_file),
+            "TFT_KEY_FILE": create_key(folder),
             "REPLICA_GROUP_ID": "1",
             "OMP_NUM_THREADS": "1",
             "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch warns about addresses without a host name.

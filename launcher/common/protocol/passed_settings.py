@@ -15,6 +15,7 @@ class PassedSettings:
     keep_every: int = field(default=0, metadata={"variable": "TFT_KEEP_EVERY"})
     start_wait: float = field(default=0.0, metadata={"variable": "TFT_START_WAIT"})
     min_replicas: int = field(default=1, metadata={"variable": "TFT_MIN_REPLICAS"})
+    trust_local_users: str = field(default="off", metadata={"variable": "TFT_TRUST_LOCAL_USERS"})
     restarts: int = field(default=0, metadata={"variable": "TFT_RESTARTS"})
     min_step_seconds: float = field(default=0.0, metadata={"variable": "TFT_MIN_STEP_SECONDS"})
     quorum_each_step: bool = field(default=False, metadata={"variable": "TFT_QUORUM_EACH_STEP"})

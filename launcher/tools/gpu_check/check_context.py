@@ -61,6 +61,7 @@ class CheckRequest:
     device: str
     outputs: Path
     interface: str = ""
+    trust_local_users: str = "off"
     patience: float = 1.0
     """Multiplier for all timeouts."""
     is_small: bool = False

@@ -43,6 +43,7 @@ def build_request(settings: Settings, *, only: str, full: bool, patience: float,
         device=settings.device,
         outputs=settings.outputs.absolute(),
         interface=settings.interface,
+        trust_local_users=settings.trust_local_users,
         patience=patience,
         is_small=is_small or settings.device == "cpu",
     )

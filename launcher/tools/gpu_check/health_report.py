@@ -14,7 +14,9 @@ NVIDIA_SMI = ("nvidia-smi", "-q", "-d", "MEMORY,ECC,ROW_REMAPPER,PERFORMANCE,TEM
 
 def check_health(context: CheckContext) -> Iterator[str]:
     """Check the node as a replica group with all of its GPUs would."""
-    problem = health_check.check_node(context.request.device, max(1, len(context.machine.gpus)))
+    ranks = max(1, len(context.machine.gpus))
+    guards_loopback = context.request.trust_local_users == "off"
+    problem = health_check.check_node(context.request.device, ranks, guards_loopback=guards_loopback)
     yield Problem(f"- **FAILED**: {problem}") if problem else "- the node is healthy"
     if context.machine.gpus and not context.request.is_small and shutil.which(NVIDIA_SMI[0]):
         path = context.folder / "nvidia-smi.txt"

@@ -6,11 +6,13 @@ import faulthandler
 import importlib
 import multiprocessing
 import os
+import secrets
 import tempfile
 import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from typing import TypeVar
@@ -40,7 +42,9 @@ class RankError(Exception):
 
 def use_rank_environment(context: CheckContext) -> None:
     """Set the variables of a run's ranks in this process. torch reads some of them when it is imported."""
-    settings = Settings.model_validate({"device": context.request.device, "interface": context.request.interface})
+    request = context.request
+    values = {"device": request.device, "interface": request.interface, "trust_local_users": request.trust_local_users}
+    settings = Settings.model_validate(values)
     os.environ.update(common_environment(os.environ, settings), PYTORCH_NVML_BASED_CUDA_CHECK="1")
 
 
@@ -66,6 +70,7 @@ def call_in_ranks(
     """
     machine, timeout = context.machine, seconds * context.request.patience
     use_rank_environment(context)
+    private_function = partial(_call_behind_gate, function, secrets.token_bytes(), context.request.trust_local_users)
     processes, pipes = [], []
     with safe_multiprocessing(), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as inductor_cache:
         starter = _process_starter(timeout)
@@ -89,7 +94,9 @@ def call_in_ranks(
                     "TORCHINDUCTOR_CACHE_DIR": f"{inductor_cache}/{group}",
                 }
                 receiver, sender = starter.Pipe(duplex=False)
-                process = starter.Process(target=_run_rank, args=(sender, {**env, **rank_env}, function, timeout))
+                process = starter.Process(
+                    target=_run_rank, args=(sender, {**env, **rank_env}, private_function, timeout)
+                )
                 process.start()
                 sender.close()
                 processes.append(process)
@@ -148,6 +155,14 @@ def _process_starter(seconds: float) -> ForkServerContext | SpawnContext:
     sender.close()
     is_bad_fork: list[bool] = collect_results([receiver], seconds)
     return multiprocessing.get_context("spawn") if any(is_bad_fork) else forkserver
+
+
+def _call_behind_gate(function: Callable[[], Result], key: bytes, trust_local_users: str) -> Result:
+    from launcher.train.gate.patches import close_ports
+    from launcher.train.gate.process import Gate
+
+    _group_store = close_ports(Gate(key, trust_local_users=trust_local_users == "on"))
+    return function()
 
 
 def _is_in_bad_fork() -> bool:

@@ -1,8 +1,9 @@
 """Keep a member that is lost while a quorum connects from blocking the others.
 
-Works around: torch can interrupt neither a request to a store nor the connection of a gloo or NCCL group. After its
-timeout, a store client even waits for the server without any limit. Such calls therefore run in a thread that the
-training thread can abandon. ``test_rendezvous.py`` checks these invariants:
+Works around: torch can interrupt neither a request to a store nor the connection of a gloo or NCCL group. Such calls
+therefore run in a thread that the training thread can abandon.
+
+``test_rendezvous.py`` checks these invariants:
 
 1. The caller waits only until its deadline, or until a member is lost.
 2. A result goes either to the caller or to its ``discard`` function, and never to both.
@@ -16,15 +17,9 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Container, Iterator
-from datetime import timedelta
 from typing import Generic, TypeVar
 
-from torch.distributed import Store
-from torchft.process_group import create_store_client
-
 from launcher.common.logs import ignore_errors
-from launcher.common.network import enable_keepalive
-from launcher.train.exchange.peer_watch import PEER_TIMEOUT_SECONDS
 
 T = TypeVar("T")
 
@@ -78,26 +73,6 @@ class AbandonableCall(Generic[T]):
 
 
 # -- Stores --------------------------------------------------------------------------------------
-
-
-def connect_store(store_addr: str, timeout: timedelta) -> Store:
-    """Connect to a store so that requests fail if its node is lost."""
-    earlier = open_sockets()
-    store = create_store_client(store_addr, timeout)
-    _, port = split_store_address(store_addr)
-    for copy in inet_sockets(excluded=earlier):
-        with ignore_errors(OSError):  # The socket is not connected.
-            if copy.getpeername()[1] == port:
-                enable_keepalive(copy, PEER_TIMEOUT_SECONDS)
-    return store
-
-
-def expire_lost_clients(store_addr: str) -> None:
-    """Make a store that this process hosts close the connections of lost nodes, which it would keep forever."""
-    _, port = split_store_address(store_addr)
-    for copy in inet_sockets():
-        if copy.type == socket.SOCK_STREAM and copy.getsockname()[1] == port:
-            enable_keepalive(copy, PEER_TIMEOUT_SECONDS)  # Later connections inherit this from the listener.
 
 
 def split_store_address(store_addr: str) -> tuple[str, int]:

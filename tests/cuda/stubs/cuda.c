@@ -5,6 +5,7 @@
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <driver_types.h>
+#include <fcntl.h>
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
@@ -16,7 +17,7 @@
 /* The memory that real libraries would use, as in GPU_LIBRARY_BYTES. */
 #define LIBRARY_BYTES (3072 * MIB)
 #define CUDA_VERSION 13020
-#define MAX_PINNED_BLOCKS 65536
+#define MAX_BLOCKS 65536
 
 /* Store a function's only output, and evaluate to success. */
 #define OUTPUT(pointer, value) (*(pointer) = (value), cudaSuccess)
@@ -91,8 +92,8 @@ int cudaGetDriverEntryPointByVersion(const char *name, void **function, int vers
 /* -- Memory. Device memory is inaccessible address space, so a host access crashes as it would with a GPU. -- */
 
 static atomic_size_t used_bytes = LIBRARY_BYTES;
-static struct { char *start, *end; } pinned_blocks[MAX_PINNED_BLOCKS];
-static atomic_int pinned_count;
+static struct { char *start, *end; enum cudaMemoryType type; } blocks[MAX_BLOCKS];
+static atomic_int block_count;
 
 static void *reserve(size_t bytes, int access) {
   void *start = mmap(NULL, bytes + PAGE_BYTES, access, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -100,9 +101,25 @@ static void *reserve(size_t bytes, int access) {
   return (void *)(((size_t)start + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES);
 }
 
+/* Reserve memory whose type cudaPointerGetAttributes reports. */
+static char *reserve_block(size_t bytes, int access, enum cudaMemoryType type) {
+  int index = block_count++;
+  if (index >= MAX_BLOCKS) abort();
+  char *start = reserve(bytes, access);
+  blocks[index].type = type;
+  blocks[index].start = start;
+  blocks[index].end = start + bytes;
+  return start;
+}
+
 int cudaMalloc(void **address, size_t bytes) { return OUTPUT(address, reserve(bytes, PROT_NONE)); }
-int cuMemAddressReserve(void **address, size_t bytes) { return cudaMalloc(address, bytes); }
+int cuMemExportToShareableHandle(int *descriptor) { return OUTPUT(descriptor, open("/dev/null", O_RDONLY)); }
+int cuMemImportFromShareableHandle(size_t *handle) { return OUTPUT(handle, 0); }
 int cuMemGetAllocationGranularity(size_t *bytes) { return OUTPUT(bytes, PAGE_BYTES); }
+
+int cuMemAddressReserve(char **address, size_t bytes) {
+  return OUTPUT(address, reserve_block(bytes, PROT_NONE, cudaMemoryTypeDevice));
+}
 
 /* Only expandable segments, which the kit enables, count toward the capacity. A handle is the size of its memory. */
 int cuMemCreate(size_t *handle, size_t bytes) {
@@ -123,19 +140,14 @@ int cudaMemGetInfo(size_t *free_bytes, size_t *total_bytes) {
 }
 
 int cudaHostAlloc(char **address, size_t bytes) {
-  int index = pinned_count++;
-  if (index >= MAX_PINNED_BLOCKS) abort();
-  *address = reserve(bytes, PROT_READ | PROT_WRITE);
-  pinned_blocks[index].start = *address;
-  pinned_blocks[index].end = *address + bytes;
-  return cudaSuccess;
+  return OUTPUT(address, reserve_block(bytes, PROT_READ | PROT_WRITE, cudaMemoryTypeHost));
 }
 
 int cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, char *address) {
   attributes->type = cudaMemoryTypeUnregistered;
   attributes->device = current_device;
-  for (int i = 0; i < pinned_count; i++) {
-    if (pinned_blocks[i].start <= address && address < pinned_blocks[i].end) attributes->type = cudaMemoryTypeHost;
+  for (int i = 0; i < block_count; i++) {
+    if (blocks[i].start <= address && address < blocks[i].end) attributes->type = blocks[i].type;
   }
   return cudaSuccess;
 }

@@ -9,21 +9,23 @@ import signal
 import threading
 import time
 import weakref
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from multiprocessing.connection import Connection
 from unittest import mock
 
 import psutil
 import pytest
-from torch.distributed import BarrierOptions, DistError, Store, TCPStore
+from torch.distributed import BarrierOptions, Store
 from torchft.process_group import create_store_client, reconfigure_with_store
 
 from launcher.common.system import wait_until
 from launcher.train.exchange import gloo
 from launcher.train.exchange.peer_watch import PeerWatch
-from launcher.train.exchange.rendezvous import POLL_INTERVAL_SECONDS, AbandonableCall, connect_store, dup_inet_socket
+from launcher.train.exchange.rendezvous import POLL_INTERVAL_SECONDS, AbandonableCall, dup_inet_socket
+from launcher.train.gate.patches import protect_gloo, protect_rendezvous
+from launcher.train.gate.process import Gate
 from tests.support.exchange import member_processes, receive_result
+from tests.support.gates import KEY, ThreadGate
 from tests.support.packet_loss import lose_power
 from tests.support.privileges import SOCKET_FILTERS
 
@@ -86,7 +88,7 @@ def join_and_lose_member(
 
         def __init__(self, address: str, timeout: timedelta) -> None:
             super().__init__()
-            self._store = connect_store(address, timeout)
+            self._store = create_store_client(address, timeout)
 
         def set(self, key: str, value: bytes) -> None:
             self._store.set(key, value)
@@ -94,11 +96,13 @@ def join_and_lose_member(
 
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     mock.patch("socket.gethostname", return_value="127.0.0.1").start()
+    protect_gloo()
+    protect_rendezvous(ThreadGate(KEY) if rank == victim else Gate(KEY))
     group = gloo.WatchedGlooGroup(TIMEOUT)
     if rank == victim:
         patches = {
-            "store": mock.patch.object(gloo, "connect_store", fail),
-            "gloo": mock.patch.object(gloo, "connect_store", FailingStore),
+            "store": mock.patch.object(gloo, "create_store_client", fail),
+            "gloo": mock.patch.object(gloo, "create_store_client", FailingStore),
             "addresses": mock.patch.object(gloo, "PeerWatch", fail),
             "watch": mock.patch.object(PeerWatch, "connect", fail),
         }
@@ -137,26 +141,6 @@ def test_member_lost_in_gloo_rendezvous_frees_the_other_and_leaks_nothing(point:
             lost_at = receive_result(pipes[victim])
             assert receive_result(pipes[1 - victim]) - lost_at < MAX_BLOCKED_SECONDS, (fault, victim)
             assert receive_result(pipes[1 - victim]) == (0, 0), (fault, victim)
-
-
-def host_store_until_power_loss(pipe: Connection, *_: object) -> None:
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    pipe.send(store.port)
-    pipe.recv()
-    lose_power()
-
-
-@pytest.mark.timeout(120)
-@pytest.mark.needs(SOCKET_FILTERS)
-def test_store_request_fails_after_power_loss_of_host_while_upstream_still_waits() -> None:
-    timeout = timedelta(seconds=2)
-    with ThreadPoolExecutor() as pool, member_processes(1, host_store_until_power_loss) as (pipe,):
-        address = f"127.0.0.1:{receive_result(pipe)}/prefix"
-        stores = [connect(address, timeout) for connect in (connect_store, create_store_client)]
-        ours, upstream = (pool.submit(store.wait, ["key"]) for store in stores)
-        pipe.send("connected")
-        assert isinstance(ours.exception(MAX_BLOCKED_SECONDS), DistError)
-        assert not upstream.done(), "torch now limits the wait for a lost store itself"
 
 
 def test_dup_inet_socket_returns_none_and_leaks_nothing_for_non_socket() -> None:

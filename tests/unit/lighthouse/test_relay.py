@@ -12,11 +12,12 @@ import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
 
-from launcher.common import network
+from launcher.common import loopback
 from launcher.common.protocol import secret
 from launcher.common.system import wait_until
 from launcher.lighthouse import relay
@@ -26,7 +27,6 @@ from launcher.lighthouse.server import require_tcp_signature
 from tests.support.privileges import (
     OTHER_USERS,
     require,
-    skip_for_lack_of,
 )
 
 
@@ -258,24 +258,27 @@ def test_relay_without_secret_rejects_connections_from_other_local_users(servers
     assert as_nobody(relay.port, 30) in ("b''", "ConnectionResetError")
 
 
-def test_relay_accepts_client_whose_socket_owner_cannot_be_determined(
+def test_relay_admits_other_local_users_if_they_are_trusted(servers: list[EchoServer]) -> None:
+    relay = Relay(lambda: socket.create_connection(servers[0].address), trust_local_users=True)
+    assert as_nobody(relay.port, 30) == "b'a:hello'"
+
+
+def test_relay_rejects_client_whose_socket_owner_cannot_be_determined(
     servers: list[EchoServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "_socket_state_and_uid", lambda local, peer: None)
-    assert send(Relay(lambda: socket.create_connection(servers[0].address)), b"hello") == b"a:hello"
+    monkeypatch.setattr(loopback, "_query_socket", mock.Mock(side_effect=OSError))
+    with contextlib.suppress(ConnectionResetError):
+        assert send(Relay(lambda: socket.create_connection(servers[0].address)), b"hello") == b""
 
 
 def test_server_with_tcp_md5_key_accepts_only_signed_connections(servers: list[EchoServer]) -> None:
-    if not (key := network.new_tcp_md5_key()):
-        skip_for_lack_of("a kernel with TCP MD5 signatures")
+    key = loopback.create_tcp_key(trust_local_users=False)
     host, port = servers[0].address
     require_tcp_signature(port, key)
     assert as_nobody(port, 0.5) == "TimeoutError"
     with pytest.raises(TimeoutError):
         socket.create_connection((host, port), 0.5, source_address=("127.0.0.3", 0))
-    with socket.socket() as client:
-        client.setsockopt(socket.IPPROTO_TCP, network.TCP_MD5SIG, key)
-        client.connect((host, port))
+    with loopback.connect((host, port), 30, key) as client:
         client.sendall(b"hello")
         assert client.recv(100) == b"a:hello"
 

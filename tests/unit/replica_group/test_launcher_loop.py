@@ -535,7 +535,7 @@ def test_unknown_network_interface_gives_up_group_with_reason_that_names_interfa
 def test_failed_health_check_requeues_group_or_gives_it_up_if_requeues_are_disabled(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health_check, "check_node", lambda *args: "GPU 3 does not answer")
+    monkeypatch.setattr(health_check, "check_node", lambda *args, **kwargs: "GPU 3 does not answer")
     assert run_launcher() == REQUEUE_EXIT_CODE
     assert group_events(run)[0]["reason"] == "unfit node: GPU 3 does not answer"
     assert run_launcher(TFT_REQUEUES="0") == 1
@@ -545,7 +545,7 @@ def test_failure_record_counts_steps_of_earlier_clean_attempt_as_progress(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise requeues that are weeks apart would add up until the group is given up."""
-    monkeypatch.setattr(health_check, "check_node", lambda *args: "GPU 3 does not answer")
+    monkeypatch.setattr(health_check, "check_node", lambda *args, **kwargs: "GPU 3 does not answer")
     fields = {"attempt": 0, "step": 899, "committed": True}
     append_events(run.events(1), Event(t=time.time(), kind="commit", replica=1, fields=fields))
     run_launcher()

@@ -81,19 +81,9 @@ def test_doctor_warns_about_public_lighthouse_address_unless_lighthouse_url_is_g
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "93.184.1.1")
-    monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
     (finding,) = doctor.check_lighthouse_exposure(settings)
     assert (finding.status, "93.184.1.1" in finding.message) == (WARNING, True)
     assert not [*doctor.check_lighthouse_exposure(settings.model_copy(update={"lighthouse": "http://10.0.0.1:1"}))]
-
-
-def test_doctor_warns_about_kernel_without_tcp_md5(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "public_address", lambda host: "")
-    monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
-    assert not [*doctor.check_lighthouse_exposure(settings)]
-    monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"")
-    (finding,) = doctor.check_lighthouse_exposure(settings)
-    assert (finding.status, "TCP_MD5SIG" in finding.message) == (WARNING, True)
 
 
 @pytest.mark.parametrize(("parameters", "skipped"), [(0, ["model"]), (NODE["parameters"], [])])

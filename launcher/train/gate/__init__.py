@@ -1,0 +1,9 @@
+"""Keep other users out of the servers that torch and torchft start in a rank, which authenticate nobody.
+
+::
+
+    client ─► route ══ handshake with the run's key, then ordinary TCP ══► door ─► server on loopback
+
+Routes and doors are listeners of the rank's *gate*, a small process (`process`). `patches` puts torch and torchft
+behind it. Gradients do not pass through the gate. docs/SECURITY.md lists what remains open.
+"""
