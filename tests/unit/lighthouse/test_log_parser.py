@@ -65,6 +65,13 @@ def test_lighthouse_log_parser_tracks_waiting_groups_and_quorum_status(request_l
     assert (parser.waiting.since, parser.waiting.requested) == (None, [])
 
 
+@pytest.mark.parametrize("address", ["http://w-1:1", "http://w-1:1/", "http://w-1:1/:2"])
+def test_host_of_a_member_is_parsed_with_and_without_a_gate(address: str) -> None:
+    line = f"{LINE_PREFIX}{QUORUM} }}] }}\n".replace("http://w-1:1", address)
+    (event,) = [event for event in LighthouseLogParser(hosts=True).read(line.encode()) if event.kind == "membership"]
+    assert event.get("hosts") == [(1, "w-1")]
+
+
 def parse_in_blocks(data: bytes, split_probability: float) -> list[Event]:
     """Return the events of a log that is read in random blocks of complete lines."""
     rng = random.Random(1)

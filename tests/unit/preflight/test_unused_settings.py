@@ -45,6 +45,7 @@ IGNORED_BY = {
     "idle_flags": ("--qos=low", USER_CODE),
     "interfaces": ("ib0", {TORCHFT_COMMAND, PLAIN_COMMAND}),
     "replacements": ("off", {PLAIN_COMMAND}),
+    "trust_local_users": ("on", {PLAIN_COMMAND}),
     "lighthouse": ("http://login:29510", {PLAIN_COMMAND}),
     "lighthouse_host": ("login", {PLAIN_COMMAND}),
     "lighthouse_port": ("29600", {PLAIN_COMMAND}),

@@ -41,7 +41,7 @@ def test_concurrent_run_creation_writes_one_manifest(hostile_dir: Path) -> None:
     assert len(results) == 8
     assert len({manifest.group_size for manifest in results}) == 1
     assert run.manifest() == results[0]
-    assert sorted(path.name for path in run.path.iterdir()) == ["run.json"]
+    assert sorted(path.name for path in run.path.iterdir()) == ["port.key", "run.json"]
 
 
 def test_run_manifest_round_trips_through_its_file(tmp_path: Path) -> None:
