@@ -19,6 +19,18 @@ from launcher.common.protocol.torchft_adapter import load_native_module
 TIMEOUT = timedelta(seconds=20)
 #: How much longer than the program's own servers the others may take.
 GRACE_SECONDS = 2.0
+UNPATCHED_INIT = dist.TCPStore.__init__
+
+
+def is_served(host, port):
+    """Call a store briefly, as a process without a gate does."""
+    try:
+        store = dist.TCPStore.__new__(dist.TCPStore)
+        UNPATCHED_INIT(store, host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=1))
+        store.num_keys()
+    except dist.DistError:
+        return False
+    return True
 
 
 def call_store(host, port):

@@ -4,7 +4,8 @@ import multiprocessing
 import os
 import signal
 import socket
-import threading
+import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
@@ -22,6 +23,7 @@ from launcher.train.gate import patches
 from launcher.train.gate.process import ROUTE_HOST, SERVER_HOST, Endpoint, Gate
 from tests.support.exchange import member_processes, receive_result
 from tests.support.gates import KEY, ThreadGate
+from tests.support.ordinary_clients import is_served
 from tests.support.packet_loss import lose_power
 from tests.support.privileges import OTHER_USERS, SOCKET_FILTERS
 from tests.support.rank_processes import run_in_processes
@@ -29,8 +31,6 @@ from tests.support.rank_processes import run_in_processes
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 TIMEOUT = timedelta(seconds=60)
-#: The timeout of a client that must not be served.
-SHORT_TIMEOUT = timedelta(seconds=1)
 KEPT_ALIVE = []
 
 
@@ -41,20 +41,6 @@ def start_rank(port, rank, size=2, **options):
     gate = Gate(KEY, **options)
     KEPT_ALIVE.append(patches.close_ports(gate))
     return gate
-
-
-def is_served(host, port):
-    """Call a store as a process without the patches does."""
-    try:
-        store = dist.TCPStore.__new__(dist.TCPStore)
-        UNPATCHED_INIT(store, host, port, is_master=False, wait_for_workers=False, timeout=SHORT_TIMEOUT)
-        store.num_keys()
-    except dist.DistError:
-        return False
-    return True
-
-
-UNPATCHED_INIT = dist.TCPStore.__init__
 
 
 def sum_after_signals(port, rank):
@@ -98,7 +84,7 @@ def listen_during_rendezvous(port, rank):
         store.wait(["listening"])
     with ThreadPoolExecutor() as pool:
         group = pool.submit(dist.ProcessGroupGloo, dist.PrefixStore("gloo", dist.TCPStore("127.0.0.1", port)), rank, 2)
-        threading.Event().wait(0.2)  # Rank 0 is now waiting for rank 1.
+        time.sleep(0.2)  # Rank 0 is now waiting for rank 1.
         listener = socket.create_server(("127.0.0.1", 0))
         store.set("listening", "yes")
         KEPT_ALIVE.append(group.result())
@@ -151,13 +137,8 @@ def heal_over_http(_):
     source.send_checkpoint([1], 7, {"weight": 3}, TIMEOUT)
     state = source.recv_checkpoint(0, source.metadata(), 7, TIMEOUT)
     with pytest.raises(ConnectionError):
-        UNPATCHED_URLLIB.request.build_opener(UNPATCHED_URLLIB.request.ProxyHandler({})).open(
-            f"{source.address()}7/full", timeout=30
-        )
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{source.address()}7/full", timeout=30)
     return state
-
-
-UNPATCHED_URLLIB = http_transport.urllib
 
 
 def test_state_of_a_script_is_served_only_with_the_key():
