@@ -65,7 +65,7 @@ print("from", manager._checkpoint_transport.metadata())
 import torchft.process_group as groups
 from torchft import ProcessGroupNCCL
 print("groups of", ProcessGroupNCCL.__module__, groups.ProcessGroupNCCL is ProcessGroupNCCL)
-print("stores of", groups.create_store_client.__module__)
+print("stores of", groups.TCPStore.__module__)
 """
 
 
@@ -195,7 +195,7 @@ def test_diloco_script_heals_global_weights_over_gradient_network_and_uses_launc
     )
     # After a failed all-reduce, torchft's NCCL groups leave a timer that aborts later quorums.
     assert "groups of launcher.train.exchange.nccl True" in result.stdout
-    assert "stores of launcher.train.exchange.rendezvous" in result.stdout
+    assert "stores of launcher.train.gate.patches" in result.stdout
 
 
 def test_script_group_fails_if_only_some_ranks_healed() -> None:
