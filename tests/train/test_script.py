@@ -23,6 +23,7 @@ from launcher.common.system import process_identity, wait_until
 from launcher.tracking.state.event_handlers import apply_event
 from launcher.tracking.state.run_state import RunState
 from launcher.train.runtime import injected_faults
+from tests.support.gates import create_key
 from tests.support.numa import assert_rank_binds_to_numa_node_of_its_gpu
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
@@ -64,7 +65,7 @@ print("from", manager._checkpoint_transport.metadata())
 import torchft.process_group as groups
 from torchft import ProcessGroupNCCL
 print("groups of", ProcessGroupNCCL.__module__, groups.ProcessGroupNCCL is ProcessGroupNCCL)
-print("stores of", groups.create_store_client.__module__)
+print("stores of", groups.TCPStore.__module__)
 """
 
 
@@ -112,6 +113,7 @@ class Group:
             **{name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ},
             "TFT_DEVICE": "cpu",
             "TFT_EVENTS": str(self.events_file),
+            "TFT_KEY_FILE": create_key(folder),
             "REPLICA_GROUP_ID": "1",
             "OMP_NUM_THREADS": "1",
             "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch warns about addresses without a host name.
@@ -193,7 +195,7 @@ def test_diloco_script_heals_global_weights_over_gradient_network_and_uses_launc
     )
     # After a failed all-reduce, torchft's NCCL groups leave a timer that aborts later quorums.
     assert "groups of launcher.train.exchange.nccl True" in result.stdout
-    assert "stores of launcher.train.exchange.rendezvous" in result.stdout
+    assert "stores of launcher.train.gate.patches" in result.stdout
 
 
 def test_script_group_fails_if_only_some_ranks_healed() -> None:

@@ -108,31 +108,6 @@ def test_only_the_joiner_exits_after_repeated_corrupted_heals(make_groups):
     assert {event["problem"] for event in joiner.events("damaged")} == {"the state was corrupted in transit"}
 
 
-@pytest.mark.parametrize("difference", ["other secret", "no secret", "replayed proof"])
-def test_no_state_is_sent_unless_the_joiner_has_the_secret(make_groups, monkeypatch, difference):
-    groups = source, joiner = make_groups(3, 1)
-    if difference == "replayed proof":
-        gather, recorded = heal.gather_over_groups, []
-
-        def repeat_first_messages(manager, *values):
-            if manager is joiner.manager:
-                recorded.append(values)
-                values = recorded[(len(recorded) - 1) % 2]
-            return gather(manager, *values)
-
-        monkeypatch.setattr(heal, "gather_over_groups", repeat_first_messages)
-        assert not any(heal_all(groups))
-    else:
-        joiner.healer._secret = b"other" if difference == "other secret" else b""
-
-    messages = []
-    on_message(source, lambda number, _: messages.append(number))
-    errors = heal_all(groups)
-    assert "has another secret" in str(errors[0])
-    assert isinstance(errors[1], StepFailedError)
-    assert not messages
-
-
 @pytest.mark.parametrize(("step", "cause"), [(0, Cause.MISMATCH), (1, Cause.CRASH)])
 @pytest.mark.parametrize(("last", "description"), [([], "missing"), ([torch.zeros(2)], "torch.float32 [2]")])
 def test_no_state_is_sent_and_only_the_joiner_with_other_sizes_exits(

@@ -12,11 +12,12 @@ import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
 
-from launcher.common import network
+from launcher.common import loopback
 from launcher.common.protocol import secret
 from launcher.common.system import wait_until
 from launcher.lighthouse import relay
@@ -26,7 +27,6 @@ from launcher.lighthouse.server import require_tcp_signature
 from tests.support.privileges import (
     OTHER_USERS,
     require,
-    skip_for_lack_of,
 )
 
 
@@ -165,9 +165,7 @@ def test_relay_rejects_client_that_skips_the_handshake(protected_relay: Relay, p
     assert send_authenticated(protected_relay, payload) == b"a:" + payload
     with contextlib.suppress(ConnectionResetError):
         assert send(protected_relay, payload) == b""
-    assert protected_relay.set_access(allow_anonymous=False) == ("127.0.0.1",), (
-        "the rejected address is reported for the log"
-    )
+    assert protected_relay._access.rejected_addresses == {"127.0.0.1"}, "the address is reported for the log"
 
 
 @pytest.mark.parametrize(
@@ -194,7 +192,7 @@ def test_relay_forwards_request_only_after_valid_client_proof(
             response = client.recv(100)
 
     assert response == (b"a:hello" if is_accepted else b"")
-    assert protected_relay.set_access(allow_anonymous=False) == (() if is_accepted else ("127.0.0.1",))
+    assert protected_relay._access.rejected_addresses == (set() if is_accepted else {"127.0.0.1"})
 
 
 def test_lighthouse_client_rejects_server_proof_for_another_secret_or_address(protected_relay: Relay) -> None:
@@ -226,20 +224,6 @@ def test_relay_serves_name_and_status_without_authentication(servers: list[EchoS
     addresses.append(servers[0].address)
     assert status_problem(url) is None
     assert b"a:" not in send(relay, b"GET /status HTTP/1.1\r\n\r\nPOST /replica/a/kill HTTP/1.1\r\n\r\n")
-
-
-def test_relay_disconnects_anonymous_clients_when_secret_becomes_required(protected_relay: Relay) -> None:
-    """torchft's own clients may use a lighthouse until a run that has the secret claims it."""
-    protected_relay.set_access(allow_anonymous=True)
-    with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=5) as anonymous_client:
-        anonymous_client.sendall(b"GET / HTTP/1.1\r\n")
-        assert anonymous_client.recv(100).startswith(b"a:GET /")
-        assert send_authenticated(protected_relay, b"1") == b"a:1", "authenticated clients are unaffected"
-
-        protected_relay.set_access(allow_anonymous=False)
-        with contextlib.suppress(ConnectionResetError):
-            assert anonymous_client.recv(100) == b""
-    assert send_authenticated(protected_relay, b"2") == b"a:2"
 
 
 def test_lighthouse_client_times_out_if_server_does_not_complete_handshake(servers: list[EchoServer]) -> None:
@@ -274,22 +258,27 @@ def test_relay_without_secret_rejects_connections_from_other_local_users(servers
     assert as_nobody(relay.port, 30) in ("b''", "ConnectionResetError")
 
 
-def test_relay_accepts_client_whose_socket_owner_cannot_be_determined(
+def test_relay_admits_other_local_users_if_they_are_trusted(servers: list[EchoServer]) -> None:
+    relay = Relay(lambda: socket.create_connection(servers[0].address), trust_local_users=True)
+    assert as_nobody(relay.port, 30) == "b'a:hello'"
+
+
+def test_relay_rejects_client_whose_socket_owner_cannot_be_determined(
     servers: list[EchoServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "_socket_state_and_uid", lambda local, peer: None)
-    assert send(Relay(lambda: socket.create_connection(servers[0].address)), b"hello") == b"a:hello"
+    monkeypatch.setattr(loopback, "_query_socket", mock.Mock(side_effect=OSError))
+    with contextlib.suppress(ConnectionResetError):
+        assert send(Relay(lambda: socket.create_connection(servers[0].address)), b"hello") == b""
 
 
 def test_server_with_tcp_md5_key_accepts_only_signed_connections(servers: list[EchoServer]) -> None:
-    if not (key := network.new_tcp_md5_key()):
-        skip_for_lack_of("a kernel with TCP MD5 signatures")
+    key = loopback.create_tcp_key(trust_local_users=False)
     host, port = servers[0].address
     require_tcp_signature(port, key)
     assert as_nobody(port, 0.5) == "TimeoutError"
-    with socket.socket() as client:
-        client.setsockopt(socket.IPPROTO_TCP, network.TCP_MD5SIG, key)
-        client.connect((host, port))
+    with pytest.raises(TimeoutError):
+        socket.create_connection((host, port), 0.5, source_address=("127.0.0.3", 0))
+    with loopback.connect((host, port), 30, key) as client:
         client.sendall(b"hello")
         assert client.recv(100) == b"a:hello"
 

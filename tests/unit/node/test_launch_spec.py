@@ -84,6 +84,7 @@ def test_rank_environment_identifies_run_group_and_rank_and_keeps_user_values(
         "NCCL_SOCKET_IFNAME": "ib0",
         "GLOO_SOCKET_IFNAME": "lo",
         "TFT_INTERFACES": "ib1,ib2",
+        "TFT_KEY_FILE": str(context.run.port_key),
         "WANDB_RUN_ID": f"tft-50-1-{int(context.manifest.created)}",
         "RANK": "3",
         "WORLD_SIZE": "8",
