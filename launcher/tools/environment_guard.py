@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, KitError
@@ -44,8 +45,9 @@ def _uses_environment(active: RunDir, environment: Path) -> bool:
 
 
 def _can_import_trainer() -> bool:
-    command = [sys.executable, "-c", "import torch, torchft, torchtitan"]
-    return run(command, timeout=IMPORT_TIMEOUT_SECONDS).returncode == 0
+    """Only locate torchtitan, whose import needs Triton, which a CPU build of PyTorch lacks."""
+    command = [sys.executable, "-c", "import torch, torchft"]
+    return find_spec("torchtitan") is not None and run(command, timeout=IMPORT_TIMEOUT_SECONDS).returncode == 0
 
 
 def main() -> int:

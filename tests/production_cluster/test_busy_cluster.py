@@ -77,8 +77,9 @@ def test_sbatch_and_submit_create_the_same_manifest(start_cluster):
     # The next job gets the ID of a run from last week.
     old = cluster.outputs.run_for_array(3)
     cluster.outputs.run_for_array(2).path.rename(old.path)
-    manifest = json.loads(old.manifest_path.read_text())
-    old.manifest_path.write_text(json.dumps(manifest | {"run": old.name, "created": manifest["created"] - 7 * 86400}))
+    for path in (old.manifest_path, old.record):
+        stored = json.loads(path.read_text())
+        path.write_text(json.dumps(stored | {"created": stored["created"] - 7 * 86400}))
     cluster.run(f"sbatch --array=0 {JOB_SCRIPT}")
     cluster.wait_for_state("3", "FAILED")
     assert "belongs to an earlier run" in old.last_error_line()

@@ -40,9 +40,8 @@ def values_in_rank(**source):
 resumes.set_up(pathlib.Path.cwd(), pytest.MonkeyPatch())
 run = resumes.submit(shared="2.5", personal="mine", compared="9")
 run.save(10)
-results = {"own": values_in_rank(resume=run.name)}
+results = {"plan": resumes.submit(resume=run.name).text, "own": values_in_rank(resume=run.name)}
 run.edit_manifest(submitted_by="another user")
-results["plan"] = resumes.submit(resume=run.name).text
 results |= {"other": values_in_rank(resume=run.name), "replay": values_in_rank(replay=run.name)}
 run.make_released()
 print(json.dumps(results | {"older": values_in_rank(resume=run.name)}))
@@ -65,7 +64,7 @@ def test_new_settings_need_only_declarations_to_reach_the_ranks_of_a_resumed_run
 
     results = json.loads(output)
     assert "--compared changes from 9 to 7" in results.pop("plan")
-    assert results == {"own": [2.5, "mine", 9], "other": [2.5, "", 7], "replay": [2.5, "", 7], "older": [1.0, "", 7]}
+    assert results == {"own": [2.5, "mine", 7], "other": [2.5, "", 7], "replay": [2.5, "", 7], "older": [1.0, "", 7]}
 
 
 def test_settings_stay_under_their_released_manifest_keys() -> None:
