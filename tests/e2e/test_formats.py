@@ -5,8 +5,8 @@ Version 1.0 wrote format 1. Version 1.1 wrote format 2; that run is the second p
 datasets. ``2-command.tar.xz`` is from version 1.3, and contains a torchrun command that lost a rank. In
 ``2-command-kept.tar.xz``, from version 1.4, the script restarted from scratch and the run kept its checkpoint.
 
-Format 3 (commit ae36a844) is that of a run whose batch is not fixed. Its sample has a mix of two datasets and steps of
-three sizes.
+Format 3 is that of a run whose batch is not fixed. Its sample has a mix of two datasets and steps of
+three sizes. The sample of format 4 has two replica groups, a copied module and an alert command, but no ``port.key``.
 
 ``1.15.0.tar.xz`` contains three runs that version 1.15.0 stored on Slurm, without their copies of the kit: a plain
 sbatch with arguments, a conventional job on two nodes, and a submitted run with ``--trainer torchtitan``.
@@ -26,7 +26,7 @@ from tests.support.workspace import Terminal, Workspace
 
 #: The losses of the next two steps when the version that stored the run resumes it. They depend on all stored state:
 #: weights, optimizer, learning rate and data position.
-NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724], "3": [3.69700, 3.72449]}
+NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724], "3": [3.69700, 3.72449], "4": [3.73077, 3.62756]}
 NEXT_LOSSES_BY_RUN = {
     "tft-51551214": [3.63710, 3.56780],
     "tft-51551215": [3.73077, 3.62756],
