@@ -20,7 +20,7 @@ LONG = "HUSH0123456789abcdef"
         ["--db.password", "-HUSH 'and\" HUSH"],
         ["--service_token", LONG],
         ["+wandb.api_key=HUSH"],
-        ["env", "HF_TOKEN=HUSH", "python"],
+        ["env", "HUB_TOKEN=HUSH", "python"],
         ["--webhook-url", "https://hooks.invalid/HUSH"],
         ["--data", "https://me:HUSH@x@data.invalid/a"],
         ["--data=https://data.invalid/a?part=1&X-Amz-Signature=HUSH&sig=HUSH2"],

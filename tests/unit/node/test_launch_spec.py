@@ -54,6 +54,8 @@ def test_trainer_flags_identify_run_and_replica_group(
         f"--job.dump_folder={context.run.path}",
         "--fault_tolerance.process_group=auto",
         "--job.custom_config_module=torchtitan.components.ft.config",
+        "--checkpoint.enable",
+        "--checkpoint.keep_latest_k=3",
         "--fault_tolerance.enable",
         "--fault_tolerance.replica_id=1",
         "--fault_tolerance.group_size=4",

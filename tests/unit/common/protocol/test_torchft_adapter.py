@@ -16,7 +16,7 @@ TORCHFT = Path(importlib.util.find_spec("torchft").origin).parent
 #: Classes of the launcher that inherit state from torchft, and that other modules subclass.
 DERIVED_CLASSES = {"FailFastManager", "TrainerManager", "WatchedGlooGroup", "SafeNcclGroup"}
 #: Private names of torch, which torchft uses too.
-TORCH_NAMES = {"_get_backend", "_local_tensor", "_pytree"}
+TORCH_NAMES = {"_device_types", "_get_backend", "_local_tensor", "_pytree"}
 
 
 def private_names(tree: ast.AST) -> Iterator[str]:
