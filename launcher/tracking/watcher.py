@@ -35,7 +35,7 @@ from launcher.tracking.logs.slurm_polling import events_from_status, list_checkp
 from launcher.tracking.logs.standalone_logs import StandaloneLogSource
 from launcher.tracking.replay_cache import Replay, code_fingerprint, load_replay, save_replay
 from launcher.tracking.state.event_handlers import MonitorNotice, apply_event
-from launcher.tracking.state.event_handlers.standalone_jobs import begins_new_job
+from launcher.tracking.state.event_handlers.standalone_jobs import begins_new_job, is_from_bystander, on_bystander
 from launcher.tracking.state.group_state import GroupState
 from launcher.tracking.state.late_groups import slowest_step_seconds, update_stalled_groups
 from launcher.tracking.state.requeues import should_requeue_task
@@ -276,6 +276,9 @@ class Watcher:
     def _apply_event(self, event: Event) -> list[MonitorNotice]:
         """Apply an event. A malformed event must not stop the monitor."""
         try:
+            if self._is_from_bystander(event):
+                on_bystander(self.state, event)
+                return []
             notices = self._replace_earlier_job(event) if self.state.from_standalone_logs else []
             notices += apply_event(self.state, event)
         except (TypeError, ValueError, KeyError) as error:  # Its fields do not match their declared types.
@@ -284,6 +287,13 @@ class Watcher:
         self._poller.note_event(event)
         self.on_event(self.state, event)
         return notices
+
+    def _is_from_bystander(self, event: Event) -> bool:
+        """Return True if standalone logs show no place for the event's writer, in this job or in a next one."""
+        if not self.state.from_standalone_logs or not is_from_bystander(self.state, event):
+            return False
+        may_be_next_job = self.state.reached_last_step and self._sources.expects_new_groups
+        return not may_be_next_job
 
     def _replace_earlier_job(self, event: Event) -> list[MonitorNotice]:
         """Start with a new state if standalone logs continue with another job."""

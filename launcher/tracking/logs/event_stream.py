@@ -97,6 +97,11 @@ class EventSource:
     def paths(self) -> list[Path]:
         return [log.path for log in self._logs]
 
+    @property
+    def expects_new_groups(self) -> bool:
+        """Whether a lighthouse's text log shows a restart or a new connection after its latest quorum."""
+        return any(isinstance(log.reader, LighthouseLogParser) and log.reader.expects_new_groups for log in self._logs)
+
     def forget_read_times(self) -> None:
         """Make every log due. The times of earlier reads came from another machine's clock."""
         for log in self._logs:

@@ -102,6 +102,11 @@ class _TrainerLog(LogFile):
         self._clock.update()
         return self._select(self._parser.read(block, self.path.stat().st_mtime))
 
+    @property
+    def has_trainer_lines(self) -> bool:
+        """Whether a trainer of any job has written to the log."""
+        return self._parser.latest.latest_time > 0
+
     def reconsider(self) -> list[Event]:
         """Return the earlier events that the lighthouse log now shows to belong to the job."""
         events = list(self.foreign_events)
@@ -228,7 +233,7 @@ class StandaloneLogSource(EventSource):
         trainer_logs = [log for log in self._logs if isinstance(log, _TrainerLog)]
         foreign = {str(log.path) for log in trainer_logs if log.foreign_events}
         if any(log.has_events for log in trainer_logs):
-            silent -= foreign
+            silent -= foreign | {str(log.path) for log in trainer_logs if log.has_trainer_lines}
         elif foreign:
             self.missing_logs["the job's replica logs"] = "no quorum in the lighthouse log has the groups found so far"
 

@@ -29,7 +29,7 @@ EXTERNAL_PATTERNS = {
 _KEYWORD_FILTER = re.compile(
     rb"error: \*\*\* |oom.kill|got kill request|should_commit=|loss: |Training completed|\(attempt \d|exitcode  :|"
     rb"Error|Exception|Interrupt|Fatal |Segm|Watchdog caught|reconfiguring for"
-    rb"|Manager listening|Starting job: "
+    rb"|Manager listening|Starting job: |torchtitan version: "
 )
 
 

@@ -35,7 +35,7 @@ TRAINER_PATTERNS = {
     "metrics": _STEP_AND_LOSS + r".*\btps: (?P<tokens_per_second>\d[\d,]*)",
     "quorum": _MANAGER + r"reconfiguring for quorum_id=(?P<quorum_id>\d{1,15})",
     "start": r"torchft::manager\] - (?:\[Replica (?P<replica_id>[^\s\]]*)\] )?Manager listening on",
-    _RANK_START: r" - Starting job: ",
+    _RANK_START: r" - (?:torchtitan version|Starting job): ",
     **EXTERNAL_PATTERNS,
     "end": r"Training completed$|\breplica \d+ \(attempt \d+\) on .* finished$",
     "rank_failed": r"exitcode  : (?P<exit_code>-?\d{1,9}) ",
@@ -137,6 +137,8 @@ class TrainerLogParser:
 
     def _name(self, instance: Instance, replica_id: str) -> Instance:
         """Give an instance its replica ID, and return the instance with that ID. All ranks of a group share one."""
+        if instance.replica_id not in ("", replica_id):  # The line that logged the restart had another label.
+            instance = self.latest
         may_be_same_group = instance.number in (None, self._number, parse_group_number(replica_id))
         if not instance.replica_id and may_be_same_group:
             instance.replica_id = replica_id

@@ -189,7 +189,7 @@ class RunState:
         if not self.step and self.manifest.initial_step:
             return f"step {self.manifest.initial_step} of an earlier run"
         if self.progress.local_steps:
-            return f"step {max(self.progress.local_steps.values())}, sync {self.step}"
+            return f"sync {self.step}, local step {max(self.progress.local_steps.values())}"
         end = f" of {self.last_step}" if self.last_step else ""
         return f"{self.step_unit} {self.step}{end}"
 

@@ -101,7 +101,9 @@ GROUP_HANDLERS = _by_event_type(
 #: The handlers for the text logs of a job without launchers.
 STANDALONE_HANDLERS = {
     **GROUP_HANDLERS,
-    **_by_event_type(standalone_jobs.on_start, standalone_jobs.on_crash, standalone_jobs.on_logged_step),
+    **_by_event_type(
+        standalone_jobs.on_start, standalone_jobs.on_crash, standalone_jobs.on_loss, standalone_jobs.on_logged_step
+    ),
 }
 
 

@@ -9,6 +9,7 @@ import math
 
 from launcher.common.events.event_types import (
     CommitEvent,
+    EndEvent,
     Event,
     ExceptionEvent,
     GroupEvent,
@@ -20,8 +21,9 @@ from launcher.common.events.event_types import (
     ValidationEvent,
 )
 from launcher.tracking.state.event_handlers.commits import close_recovered_incidents
-from launcher.tracking.state.event_handlers.training import on_local_step
+from launcher.tracking.state.event_handlers.training import on_local_step, on_metrics
 from launcher.tracking.state.group_state import IN_QUORUM, GroupState, GroupStatus
+from launcher.tracking.state.incidents import evidence_from_event
 from launcher.tracking.state.run_state import RunState
 from launcher.tracking.state.stalls import STALL_TIMEOUT_SECONDS, is_stalled
 
@@ -50,6 +52,29 @@ def begins_new_job(state: RunState, event: Event) -> bool:
     return (is_at_step_zero and has_stopped) or state.reached_last_step
 
 
+def is_from_bystander(state: RunState, event: Event) -> bool:
+    """Return True if the event's writer has no replica ID, and the job has finished or is not missing that group."""
+    if event.replica is None or event.get("replica_id") != "" or not state.quorum.has_events:
+        return False
+    group = state.groups.get(event.replica)
+    shows_training = isinstance(event, MetricsEvent | ProgressEvent | ValidationEvent | EndEvent)
+    if group is not None and group.state in IN_QUORUM and shows_training:  # A log may lack the manager's lines.
+        return False
+    is_missing = group is not None and group.state not in (*IN_QUORUM, GroupState.DONE)
+    return state.reached_last_step or (_is_quorum_training(state, event.t) and not is_missing)
+
+
+def on_bystander(state: RunState, event: Event) -> None:
+    """Keep a bystander's start and errors, which explain the loss if a later quorum lacks its group."""
+    group = state.groups.get(event.replica or 0)
+    if group is None or group.state not in IN_QUORUM:
+        return
+    if isinstance(event, StartEvent):
+        group.latest_attempt.ready_at = event.t
+    elif evidence := evidence_from_event(event):
+        state.attribute_evidence(group, evidence, is_outdated=False)
+
+
 def is_misleading(state: RunState, group: GroupStatus, event: Event) -> bool:
     """Return True for a crash or a loss that would be mistaken for one of the training quorum.
 
@@ -66,10 +91,13 @@ def is_misleading(state: RunState, group: GroupStatus, event: Event) -> bool:
 
 def _is_from_outsider(state: RunState, group: GroupStatus, event: GroupEvent) -> bool:
     """Return True if a quorum is training without the event's writer."""
-    if state.quorum.members.get(group.replica) == event.replica_id:
-        return False
+    is_member = state.quorum.members.get(group.replica) == event.replica_id
+    return not is_member and _is_quorum_training(state, event.t)
+
+
+def _is_quorum_training(state: RunState, t: float) -> bool:
     is_quorum_alive = any(state.group(replica).state in IN_QUORUM for replica in state.quorum.members)
-    return is_quorum_alive and not is_stalled(state, event.t)
+    return is_quorum_alive and not is_stalled(state, t)
 
 
 def on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | None:
@@ -105,6 +133,14 @@ def on_crash(state: RunState, group: GroupStatus, event: ExceptionEvent | RankFa
     group.set_state(GroupState.LOST, exited_at)
     state.clear_quorum_if_all_lost(exited_at)
     return f"{group.name} exited: {incident.why}"
+
+
+def on_loss(state: RunState, group: GroupStatus, event: MetricsEvent) -> str | None:
+    """Record a loss even if another group has logged its step, because stock groups count steps separately."""
+    notice = on_metrics(state, group, event)
+    if event.loss is not None:
+        state.progress.record_loss(event.step, event.loss)
+    return notice
 
 
 def on_logged_step(state: RunState, group: GroupStatus, event: ProgressEvent) -> str | None:

@@ -22,7 +22,7 @@ from tests.support.log_replay import (
     time_of,
     with_separate_stderr,
 )
-from tests.support.stock_logs import lighthouse_line
+from tests.support.stock_logs import append, lighthouse_line
 
 YESTERDAY = START - 80000
 KILLED = "process crash: a rank exited with code -9"
@@ -156,6 +156,76 @@ def test_job_with_another_lighthouse_that_starts_meanwhile_is_ignored(replay, ot
     assert_true_story(replay(layout(lines + others)).run_until(lines[-1].t + 3), "validation", lines)
 
 
+def status_once(monitor: Replay) -> str:
+    """Return what ``--once`` prints, on one line."""
+    output: list[str] = []
+    print_status(Watcher.for_log_files(monitor.folder / LIGHTHOUSE, [monitor.folder / "logs"]), echo=output.append)
+    return " ".join(" ".join(output).split())
+
+
+NEWER_LAYOUTS = {
+    "in its own files": list,
+    "appended": lambda lines: [line._replace(file=line.file.replace("-54", "-53")) for line in lines],
+    "with other groups": lambda lines: [
+        Line(line.t, line.file.replace("_1.", "_5."), re.sub(r"(_ft|_ddp)_1\b", r"\1_5", line.text)) for line in lines
+    ],
+    "with separate stderr": with_separate_stderr,
+}
+
+
+@pytest.mark.parametrize("layout", NEWER_LAYOUTS)
+@pytest.mark.parametrize("newer", ["script", "pipeline", "no-tokenizer"])
+@pytest.mark.parametrize("name", ["diloco", "script"], ids=["finished", "training"])
+def test_newer_job_in_the_folder_does_not_change_the_status(replay, name: str, newer: str, layout: str) -> None:
+    lines = load_job(name)
+    monitor = replay(lines, START + 4000).run_until(START + 4001)
+    alone = status_once(monitor)
+    assert ("FINISHED" if name == "diloco" else "HEALTHY") in alone
+
+    for line in NEWER_LAYOUTS[layout](without_lighthouse(load_job(newer, job_id=54, start=lines[-1].t + 5))):
+        append(monitor.folder / line.file, line.text)
+    assert status_once(monitor) == alone
+
+
+def test_restart_in_a_newer_job_is_no_restart_of_a_job_that_has_stopped(replay) -> None:
+    newer = without_lighthouse(load_job("script", job_id=54, start=START + 1000))
+    monitor = replay(load_job("script") + newer, START + 4000).run_until(START + 4001)
+    assert monitor.watcher.state.last_event < START + 1000
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["same lighthouse", "restarted lighthouse"])
+def test_crash_of_the_next_job_of_a_lighthouse_is_shown(replay, is_restarted: bool) -> None:
+    finished = load_job("diloco", job_id=52, start=YESTERDAY)
+    # A restart is enough for a job that crashes before it connects.
+    dropped = "heartbeating" if is_restarted else "Lighthouse listening"
+    lines = [line for line in load_job("no-tokenizer") if dropped not in line.text]
+    monitor = replay(finished + lines, START + 600).run_until(START + 610)
+    assert monitor.findings["ended_early"].endswith("Tokenizer path 'missing' does not exist")
+
+
+@pytest.mark.parametrize("groups", [("_1.out",), ("_0.out", "_1.out")], ids=["one group", "all groups"])
+def test_requeued_group_that_crashes_before_it_rejoins_is_shown(replay, groups: tuple[str, ...]) -> None:
+    lines = load_job("validation")
+    killed_at = time_of(lines, "exitcode  :") + 1
+    until_kill = [line for line in lines if line.t < killed_at]
+    requeued_at = killed_at + (5 if len(groups) == 1 else 120)
+    requeued = [line for line in load_job("no-tokenizer", start=requeued_at) if line.file.endswith(groups)]
+    monitor = replay(until_kill + requeued).run_until(requeued[-1].t + 3)
+    crashes = [notice for notice in monitor.notices if "exited" in notice and "Tokenizer path 'missing'" in notice]
+    assert len(crashes) == len(groups)
+
+
+def test_latest_loss_is_shown_if_the_groups_count_their_steps_separately(replay) -> None:
+    monitor = replay(load_job("pipeline"), START + 4000).run_until(START + 4001)
+    assert "step 76 loss 5.4395" in status_once(monitor)
+
+
+def test_diloco_counts_syncs_as_steps_on_the_screen_and_in_json(replay) -> None:
+    monitor = replay(load_job("diloco"), START + 4000).run_until(START + 4001)
+    assert monitor.status["step"] == 10
+    assert "FINISHED sync 10, local step 60" in status_once(monitor)
+
+
 def test_lines_are_not_lost_if_the_lighthouse_log_arrives_late(replay) -> None:
     lines = load_job("validation")
     delayed = [line._replace(t=line.t + 20) if line.file == LIGHTHOUSE else line for line in lines]
@@ -184,10 +254,9 @@ def test_crash_before_the_first_quorum_is_shown_with_its_error(replay, layout: s
 
 def test_crash_before_the_first_quorum_pauses_no_other_group(replay) -> None:
     monitor = replay(load_job("no-tokenizer"), START + 600).run_until(START + 610)
-    output: list[str] = []
-    print_status(Watcher.for_log_files(monitor.folder / LIGHTHOUSE, [monitor.folder / "logs"]), echo=output.append)
-    assert "no recovery" in " ".join(" ".join(output).split())
-    assert "paused" not in " ".join(output)
+    output = status_once(monitor)
+    assert "no recovery" in output
+    assert "paused" not in output
 
 
 def test_validation_loss_that_several_ranks_log_is_reported_once(replay) -> None:
@@ -232,7 +301,7 @@ def test_diloco_with_rounds_of_ten_minutes_is_healthy_between_syncs(replay, log_
     lines = list(filter(is_logged, load_job("diloco", slowdown=80)))
     monitor = replay(lines).run_until(time_of(lines, "step: 10 ") + 20, interval=10)
     assert monitor.verdicts_between(time_of(lines, "loss:") + 10, monitor.now) == {"HEALTHY"}
-    assert monitor.watcher.state.progress_label == "step 10, sync 1"
+    assert monitor.watcher.state.progress_label == "sync 1, local step 10"
     assert not monitor.findings
 
     monitor.run_until(time_of(lines, "step: 20 "), interval=10)  # The survivor waits nine minutes for the killed group.
