@@ -79,6 +79,6 @@ def shareable_copy(path: Path) -> bytes:
             return content if hidden == text else hidden.encode()
         stored = dict(json.loads(content))
         fields = stored | hidden_fields(stored, hider) | shown_fields(stored, hider)
-    except (ValueError, TypeError):  # A damaged file cannot be used, but may still contain secrets.
+    except (ValueError, TypeError):  # A corrupt file cannot be used, but may still contain secrets.
         return b""
     return (json.dumps(fields, indent=2) + "\n").encode()
