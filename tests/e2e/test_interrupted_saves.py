@@ -70,7 +70,7 @@ def test_script_killed_inside_its_second_file_fails_as_without_the_kit(
     code, log = run_style(workspace, tmp_path, style)
 
     assert code != 0, log
-    assert "which may be incomplete" in log
+    assert "may be incomplete or outdated" in log
     assert "finished after" not in log
 
 

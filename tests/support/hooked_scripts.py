@@ -180,7 +180,9 @@ def save_tracker_after_one_step(folder: Path) -> SaveTracker:
     """Return the save tracker of a process that has completed one step."""
     env = {"TFT_RANKS": f"{folder}/ranks/0.1", "RANK": "0", "TFT_REPLICA": "0", "TFT_ATTEMPT": "1"}
     os.makedirs(env["TFT_RANKS"])
-    steps: Any = SimpleNamespace(after_step=[], local_step=1, backward_passes=0, global_step=1, weight_bytes=0)
+    steps: Any = SimpleNamespace(
+        before_report=[], after_step=[], local_step=1, backward_passes=0, global_step=1, weight_bytes=0
+    )
     tracker = SaveTracker(lambda *_, **__: None, env, steps, ResumeGuard(lambda _: None, env, steps), lambda: True)
     tracker._on_step()
     return tracker

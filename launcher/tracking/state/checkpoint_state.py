@@ -27,6 +27,8 @@ class CheckpointState:
     """Steps of the most recent checkpoints."""
     latest: SavedCheckpoint | None = None
     """The latest checkpoint or, for a user's code, the latest save."""
+    was_interrupted: bool = False
+    """Whether a save of a user's code was interrupted. ``latest`` is then None until the next save."""
     step_after_save: int = 0
     """The training step that the run had reached when the latest checkpoint was complete."""
     failure: tuple[int, str] | None = None

@@ -218,7 +218,10 @@ class GroupStatus:
             self.placed_at = t
             if self.has_waited_long(t):
                 self.unproductive_since = t
+        previous = self.latest_attempt
         self.latest_attempt = AttemptState(attempt=attempt, launched_at=t, nodes=nodes, task=task)
+        if not previous.has_trained:  # The new attempt finds the same files.
+            self.latest_attempt.incomplete_save = previous.incomplete_save
         if task:
             self.task_launches[task] = t
         else:

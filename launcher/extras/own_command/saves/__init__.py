@@ -1,1 +1,1 @@
-"""Find the checkpoints of a user's command, and roll back an interrupted save."""
+"""Find the checkpoints of a user's command, and describe an interrupted save."""

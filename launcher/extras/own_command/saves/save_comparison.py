@@ -31,6 +31,8 @@ class Comparison:
     """The shards or optimizer state without which the save is unusable."""
     outdated: Collection[str] = ()
     """The files that the script always saves together with the written ones, but did not write this time."""
+    not_overwritten: Collection[str] = ()
+    """The outdated tensor files that the script saves under the same name each time."""
 
 
 def compare(save: SaveRecord, cut_off: Collection[str], finished: Sequence[SaveRecord]) -> Comparison:
@@ -64,6 +66,7 @@ def compare(save: SaveRecord, cut_off: Collection[str], finished: Sequence[SaveR
         is_complete=has_all_tensors and not (lacks_other_files and has_alternative),
         missing=shards if is_resumable else lacking_tensors,
         outdated=outdated - indexed,
+        not_overwritten=(outdated - indexed).intersection(*(other.files for other in related)),
     )
 
 

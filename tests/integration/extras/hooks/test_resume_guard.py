@@ -76,6 +76,28 @@ def test_restart_that_loads_two_saves_stops_and_names_the_files(script: HookedSc
     assert_stops(script, loading(*names), *names, other)
 
 
+@pytest.mark.parametrize("how", ["an old optimizer", "an old average", "renamed files"])
+def test_kill_between_overwritten_files_alerts_and_names_the_old_file(script: HookedScript, how: str) -> None:
+    lines, (_, old_file), _ = MIXTURES[how]
+    assert script.start(saving(*lines)) == -9, script.output
+    script.resolve_open_saves()
+    assert script.alerted_paths() == [old_file]
+
+
+@pytest.mark.parametrize("other", [COUNTER, "open(f'sample-{step}.png', 'w').write('image')"])
+def test_kill_before_a_file_without_tensors_does_not_alert(script: HookedScript, other: str) -> None:
+    assert script.start(saving(save(FULL_STATE, "last.pt"), "dies(step)", other)) == -9, script.output
+    script.resolve_open_saves()
+    assert (script.alerted_paths(), script.latest_save().step) == ([], 4)
+
+
+def test_stopped_restart_reports_no_step_and_states_the_cost_of_removing_the_save(script: HookedScript) -> None:
+    assert script.start(saving(*IN_PLACE)) == -9, script.output
+    assert_stops(script, loading("model.pt", "optimizer.pt", optimizer_step=3), "from step 0")
+    events = read_events((script.folder / "events.jsonl").read_bytes())
+    assert [event.kind for event in events if event.get("attempt") == 2] == ["start"]
+
+
 def test_attempts_that_fail_before_their_first_step_do_not_disarm_the_guard(script: HookedScript) -> None:
     assert script.start(saving(*IN_PLACE)) == -9, script.output
     script.attempt += 1  # This attempt failed its health check, so it was never prepared.

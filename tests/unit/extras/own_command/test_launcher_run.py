@@ -18,6 +18,7 @@ from launcher.node.launch_spec import LaunchSpec
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
+from tests.support.hooked_scripts import FAKE_TORCH, MODEL, MOMENTS, saving
 from tests.support.paths import REPOSITORY
 
 SAVES_ON_SIGNAL = "import os, signal, sys; signal.signal(10, lambda *_: sys.exit(99)); os.kill(os.getpid(), 10)"
@@ -96,6 +97,39 @@ def launcher_run(directory: Path, *command: str, program: str = "", **variables:
     return subprocess.run(
         argv, cwd=directory, env=env, input="", capture_output=True, text=True, timeout=100, check=False
     )
+
+
+@pytest.mark.parametrize(
+    "second_file",
+    ["torch.save(Half(step), 'optim.pt')", f"dies(step); torch.save({MOMENTS}, 'optim.pt')"],
+    ids=["killed inside a file", "killed between the files"],
+)
+def test_run_that_gives_up_after_an_interrupted_save_alerts_and_names_the_file(
+    tmp_path: Path, second_file: str
+) -> None:
+    resume = "import os, torch\nif os.path.exists('model.pt'): torch.load('model.pt'); torch.load('optim.pt')\n"
+    (tmp_path / "torch.py").write_text(FAKE_TORCH)
+    (tmp_path / "train.py").write_text(resume + saving(f"torch.save({MODEL}, 'model.pt')", second_file))
+
+    result = launcher_run(tmp_path, sys.executable, "train.py", TFT_RESTARTS="3", TFT_ON_ALERT='echo "$ALERT" >>alerts')
+    assert result.returncode == 1, result.stderr
+    last_lines = "".join(result.stderr.splitlines()[-2:])
+    assert "optim.pt" in last_lines
+    assert "from step 0" in last_lines
+    assert "final step" not in last_lines
+
+    lines = (tmp_path / "alerts").read_text().splitlines()
+    alerts = {alert["kind"]: alert["message"] for alert in map(json.loads, lines)}
+    assert "optim.pt" in alerts["checkpoint_incomplete"]
+    assert "ended_early" in alerts
+    assert "replica_recovered" not in alerts
+
+    argv = [sys.executable, "-m", "launcher", "status"]
+    env = {**os.environ, "TFT_OUTPUTS": str(tmp_path / "outputs")}
+    status = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=60, check=False).stdout
+    assert "checkpoint_incomplete" in status
+    assert "recovered" not in status
+    assert "rolled back" not in status
 
 
 def test_launcher_run_works_without_nvml_passes_pythonhome_to_command_and_warns_inside_srun(tmp_path: Path) -> None:
