@@ -203,6 +203,8 @@ def on_missed_resume(state: RunState, group: GroupStatus, event: NotResumedEvent
 
 def on_incomplete_save(state: RunState, group: GroupStatus, event: IncompleteEvent) -> None:
     group.latest_attempt.incomplete_save = str(event.what), str(event.place)
+    state.checkpoints.latest = None  # It is a part of the interrupted save, or that save may have overwritten it.
+    state.checkpoints.was_interrupted = True
 
 
 def on_validation(state: RunState, group: GroupStatus, event: ValidationEvent) -> str | None:
