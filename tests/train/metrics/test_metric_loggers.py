@@ -111,3 +111,10 @@ def test_print_config_and_save_config_file_flags_print_and_save_job_config(
     output = capfd.readouterr().out
     assert "Starting job: mine" in output
     assert "Running with configs" in output
+
+
+def test_log_omits_secret_in_job_description(make_logger: Any, capfd: pytest.CaptureFixture[str]) -> None:
+    make_logger("--job.description=data from https://me:not-a-real-one@example.invalid/x")
+    output = capfd.readouterr().out
+    assert "Starting job: data from https://me:" in output
+    assert "not-a-real-one" not in output
