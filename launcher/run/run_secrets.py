@@ -50,7 +50,9 @@ def hidden_fields(manifest: Mapping[str, Any], hider: SecretHider) -> dict[str, 
     """Return the fields from which a run is started, without their secrets."""
     fields: dict[str, Any] = {name: hider.replace(name, manifest[name]) for name in COMMAND_FIELDS if name in manifest}
     fields |= {name: hider.words(manifest[name]) for name in ARGUMENT_FIELDS if name in manifest}
-    return fields | {"settings": hider.value("", manifest.get("settings", {}))}
+    if "settings" in manifest:
+        fields["settings"] = hider.value("", manifest["settings"])
+    return fields
 
 
 def shown_fields(manifest: Mapping[str, Any], hider: SecretHider) -> dict[str, Any]:
@@ -81,4 +83,4 @@ def shareable_copy(path: Path) -> bytes:
         fields = stored | hidden_fields(stored, hider) | shown_fields(stored, hider)
     except (ValueError, TypeError):  # A corrupt file cannot be used, but may still contain secrets.
         return b""
-    return (json.dumps(fields, indent=2) + "\n").encode()
+    return content if fields == stored else (json.dumps(fields, indent=2) + "\n").encode()

@@ -117,7 +117,7 @@ def test_job_script_selects_image_python_if_it_has_torchft_then_host_venv_and_ot
         settings = {"TFT_ENV": str(environment), "TFT_CONTAINER": str(image_dir)}
         job_settings = {"SLURM_SUBMIT_DIR": str(tmp_path), "APPTAINER_BIND": str(REPOSITORY)}
         output = shell.with_env({**settings, **job_settings}).sh(
-            "bash", "-c", f"source {REPOSITORY}/slurm/common.sh; tft_python", code=code
+            "bash", "-c", f"source {REPOSITORY}/slurm/common.sh; tft_mode=replica; tft_python", code=code
         )
         return output.splitlines()[-1]
 

@@ -14,13 +14,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from greenlet import getcurrent
 
 from launcher.common.errors import KitError, QueryError
+from launcher.config.settings import Settings
 from launcher.lighthouse import process
 from launcher.lighthouse.registry import Address, Election, LighthouseDir, TakeoverTerms
 from launcher.node.task_context import TaskContext
@@ -192,7 +192,7 @@ class World(LighthouseDir):
 
     def start_launchers(self) -> None:
         for node in (node for node in NODES if node not in self.launchers):
-            context = TaskContext(SimpleNamespace(node_address=node), self.run, MANIFEST, 0, (node,), node, self)
+            context = TaskContext(Settings(node_address=node), self.run, MANIFEST, 0, (node,), node, self)
             launcher = Launcher(LighthouseLink(context, lambda run, message: self.alerts.append(message)))
             self.launchers[node] = launcher
             for work in (self.keep_connected, self.keep_polling):

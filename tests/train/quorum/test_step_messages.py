@@ -33,12 +33,12 @@ def test_inter_group_message_sums_each_field_and_lets_the_checksum_wrap(counts: 
         return SimpleNamespace(wait=lambda: row.mul_(2))
 
     message = InterGroupMessage(
-        2**61 + 1, StepRequests(1, 2, 3), -(2**63), [0, 7], np.array(counts, dtype=np.int64), [0.0, 0.0]
+        2**61 + 1, StepRequests(1, 2, 3, 4), -(2**63), [0, 7], np.array(counts, dtype=np.int64), [0.0, 0.0]
     )
 
     total = message.all_reduce(SimpleNamespace(allreduce=add_equal_message))
 
-    assert (total.loss, total.requests, total.checksum, total.ready_us) == (2**62 + 2, (2, 4, 6), 0, [0, 14])
+    assert (total.loss, total.requests, total.checksum, total.ready_us) == (2**62 + 2, (2, 4, 6, 8), 0, [0, 14])
     assert total.expert_token_counts.tolist() == [2 * count for count in counts]
 
 
