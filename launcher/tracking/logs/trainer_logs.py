@@ -129,7 +129,7 @@ class TrainerLogParser:
             is_same_start = not self.latest.replica_id and self.latest.number == number
             instance = self.latest if is_same_start else Instance(number, event.t)
         elif isinstance(event, CommitEvent | QuorumEvent):
-            instance = self._name(instance, event.replica_id)
+            instance = self._name(instance, event.replica_id or "")
         else:
             return instance
         self._by_label[label] = self.latest = instance

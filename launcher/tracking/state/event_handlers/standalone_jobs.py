@@ -54,7 +54,8 @@ def begins_new_job(state: RunState, event: Event) -> bool:
 
 def is_from_bystander(state: RunState, event: Event) -> bool:
     """Return True if the event's writer has no replica ID, and the job has finished or is not missing that group."""
-    if event.replica is None or event.get("replica_id") != "" or not state.quorum.has_events:
+    lacks_id = isinstance(event, GroupEvent) and event.replica_id == ""
+    if event.replica is None or not lacks_id or not state.quorum.has_events:
         return False
     group = state.groups.get(event.replica)
     shows_training = isinstance(event, MetricsEvent | ProgressEvent | ValidationEvent | EndEvent)
@@ -91,8 +92,12 @@ def is_misleading(state: RunState, group: GroupStatus, event: Event) -> bool:
 
 def _is_from_outsider(state: RunState, group: GroupStatus, event: GroupEvent) -> bool:
     """Return True if a quorum is training without the event's writer."""
-    is_member = state.quorum.members.get(group.replica) == event.replica_id
+    is_member = _is_member(state, group, event)
     return not is_member and _is_quorum_training(state, event.t)
+
+
+def _is_member(state: RunState, group: GroupStatus, event: GroupEvent) -> bool:
+    return bool(event.replica_id) and state.quorum.members.get(group.replica) == event.replica_id
 
 
 def _is_quorum_training(state: RunState, t: float) -> bool:
@@ -104,7 +109,7 @@ def on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | No
     """Record that a manager of the group started, which implies the loss of any earlier one."""
     group.latest_attempt.ready_at = event.t
     is_late = event.t < group.since + RANK_START_SPREAD_SECONDS
-    is_member = state.quorum.members.get(group.replica) == event.replica_id
+    is_member = _is_member(state, group, event)
     may_be_other_job = group.state in IN_QUORUM and _is_from_outsider(state, group, event)
     if is_late or is_member or may_be_other_job:
         return None
