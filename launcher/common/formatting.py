@@ -54,6 +54,10 @@ def format_count(count: float) -> str:
     return f"{count:,.0f}"
 
 
+def format_bytes(size: int) -> str:
+    return f"{size / 1e9:,.0f} GB" if size >= 1e10 else f"{max(1, size / 1e6) if size else 0:,.0f} MB"
+
+
 def format_step_breakdown(seconds: Mapping[str, float]) -> str:
     """Format a step time with the share of each phase, largest first."""
     total = sum(seconds.values())

@@ -68,7 +68,8 @@ def print_quick_status(published: PublishedStatus, *, echo: Echo, as_json: bool)
     _, lines = fitting[-1] if fitting else published.screens[0]
     for line in lines:
         echo(printable(line))
-    echo(f"\nthe guardian published this status {format_duration(max(0.0, time.time() - published.t))} ago")
+    if not published.is_final:
+        echo(f"\nthe guardian published this status {format_duration(max(0.0, time.time() - published.t))} ago")
     return published.exit_code
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +25,12 @@ from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import QUEUED_ARRAYS_QUERY, calls_of, set_task_states
 
 
+def table_rows(listed):
+    lines = []
+    run_table._print_rows(listed, None, lines.append)
+    return [re.split("  +", line) for line in lines]
+
+
 def test_run_with_deleted_folder_can_be_listed_and_cancelled(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -37,7 +44,7 @@ def test_run_with_deleted_folder_can_be_listed_and_cancelled(
     messages: list[str] = []
 
     assert [run.name for run in runs.active_runs(outputs, slurm)] == ["tft-50"]
-    assert [row[0] for row in run_table.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
+    assert [row[0] for row in table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
 
     run = runs.find_run_or_active(outputs, "50", slurm)
     with pytest.raises(UsageError, match=r"add `--outputs DIR`.* cancel --now 50`"):
@@ -103,8 +110,8 @@ def test_run_lookup_defaults_to_the_only_active_run_and_finds_an_ended_run_by_jo
 
 
 def test_run_table_shows_groups_and_steps(run: RunDir, ended_run: RunDir) -> None:
-    assert list(run_table.run_table_rows([run]))[1][3:] == ("0 of 2", "0", "-", "STARTING")
-    assert list(run_table.run_table_rows([ended_run]))[1][4] == "0 of 100", "the table counts steps, not syncs"
+    assert table_rows([run])[1][3:] == ["-", "0", "-", "STARTING"]
+    assert table_rows([ended_run])[1][4] == "0 of 100", "the table counts steps, not syncs"
 
 
 @pytest.mark.parametrize(
@@ -158,7 +165,7 @@ def test_list_shows_a_job_that_failed_before_its_manifest_only_with_all(tmp_path
     assert lines[1] == "no run is active"
     assert "list --all" in lines[2]
     run_table.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=True)
-    assert lines[4].split() == ["tft-50", "-", "-", "-", "-", "-", "FAILED"]
+    assert lines[4].split() == ["tft-50", "-", "-", "-", "-", "-", "0", "MB", "FAILED"]
 
 
 @pytest.mark.timeout(20)
