@@ -30,7 +30,7 @@ from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 
 #: Matches a checkpoint, one that did not load, and one whose save or deletion is unfinished.
-CHECKPOINT_PATTERN = re.compile(r"step-(?P<step>\d+)(?:(?P<damaged>(?:\.damaged)+)|(?P<part>-(?:\d+|clean\d+)\.part))?")
+CHECKPOINT_PATTERN = re.compile(r"step-(?P<step>\d+)(?:(?:\.damaged)+|(?P<part>-(?:\d+|(?P<clean>clean)\d+)\.part))?")
 
 
 class Decision(NamedTuple):
@@ -43,7 +43,7 @@ class Decision(NamedTuple):
 def clean(
     outputs: Outputs, names: Sequence[str], slurm: Slurm, echo: Echo, *, deletes: bool, ignores_queued: bool = False
 ) -> None:
-    """List the checkpoints of the named runs or of all this user's runs, and delete the unneeded ones if ``deletes``."""
+    """List the checkpoints of the named runs, by default all of this user's, and optionally delete unneeded ones."""
     runs = _select_runs(outputs, names, slurm)
     active = active_runs(outputs, slurm, allow_partial=False)
     unstarted = [] if ignores_queued else [run.name for run in active if not os.access(run.manifest_path, os.R_OK)]
@@ -143,10 +143,12 @@ def _decide(run: RunDir, needed: Mapping[Path, str], unstarted: Sequence[str]) -
             protection = reason
         elif is_complete and not is_superseded:
             protection = "no later checkpoint is intact"
+        elif not (os.access(path, os.W_OK) and os.access(path.parent, os.W_OK)):
+            protection = "it is read-only"
         elif any(map(Path.is_dir, path.iterdir())):
             protection = "it contains a directory that you added"
         elif match["part"]:
-            protection = "" if on_disk.is_stale_save(path) else "it was written in the last minutes"
+            protection = "" if match["clean"] or on_disk.is_stale_save(path) else "it may still be being saved"
         elif manifest.keep_latest <= 0:
             protection = "permanent (checkpoint.keep_latest_k is 0)"
         elif manifest.storage and not on_disk.is_uploaded(path, run.upload_record(step), manifest.storage):
@@ -176,5 +178,6 @@ def _delete(decisions: Sequence[Decision], outputs: Outputs, echo: Echo) -> list
             renamed.pop(decision).rename(decision.path)
             echo(f"kept {decision.path} after all: {reason}")
     for part in renamed.values():
-        shutil.rmtree(part)
+        with ignore_errors(FileNotFoundError):  # Another cleanup is deleting it too.
+            shutil.rmtree(part)
     return list(renamed)

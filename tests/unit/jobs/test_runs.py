@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import os
 import re
 import time
 from dataclasses import replace
@@ -10,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import QueryError, UsageError
-from launcher.common.events.event_types import ExitEvent
+from launcher.common.events.event_types import ExitEvent, MetricsEvent, ValidationEvent
 from launcher.common.events.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.project_paths import TORCHTITAN_JOB
@@ -19,8 +21,10 @@ from launcher.jobs import cancel, run_table, runs
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from launcher.slurm.run_jobs import JobTag
+from launcher.tracking.watcher import Watcher
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
+from tests.support.recorded_logs import unpack
 from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import QUEUED_ARRAYS_QUERY, calls_of, set_task_states
 
@@ -175,3 +179,62 @@ def test_list_shows_active_runs_before_ended_ones(ended_run: RunDir, tmp_path: P
     lines: list[str] = []
     run_table.print_run_table(Outputs(tmp_path), Slurm(fake_run), lines.append, with_ended=True)
     assert [line.split()[0] for line in lines] == ["RUN", "tft-50", "tft-40"]
+
+
+def list_all(outputs, fake_run):
+    """Return the cells of `list --all` by run and column."""
+    lines = []
+    run_table.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=True)
+    header, *rows = (re.split("  +", line) for line in lines if line != "no run is active")
+    return {row[0]: dict(zip(header, row, strict=True)) for row in rows}
+
+
+def test_runs_in_the_same_state_look_alike_with_or_without_a_manifest(run, tmp_path, fake_run):
+    Outputs(tmp_path).run_for_array(51).path.mkdir()
+    fake_run.on("squeue")
+    fake_run.on("sinfo")
+    rows = list_all(Outputs(tmp_path), fake_run).values()
+    assert [(row["TRAINING"], row["VERDICT"]) for row in rows] == [("-", "FAILED")] * 2
+
+
+def test_ended_run_is_listed_with_its_losses_and_size_and_is_replayed_only_once(run, tmp_path, fake_run, monkeypatch):
+    fake_run.on("squeue")
+    fake_run.on("sinfo")
+    events = [
+        MetricsEvent(step=8, loss=3.25),
+        ValidationEvent(step=4, dataset="wiki", loss=4.0),
+        ValidationEvent(step=8, dataset="wiki", loss=3.5),
+        ValidationEvent(step=8, dataset="code", loss=math.nan),
+    ]
+    for event in events:
+        record_event(run.events(0), event, replica=0, attempt=1)
+    (run.path / "data").write_bytes(os.urandom(3_000_000))
+    os.link(run.path / "data", run.path / "hard-link")
+    (tmp_path / "outside").write_bytes(os.urandom(3_000_000))
+    (run.path / "file-link").symlink_to(tmp_path / "outside")
+    (run.path / "directory-link").symlink_to(tmp_path)
+
+    row = list_all(Outputs(tmp_path), fake_run)[run.name]
+    assert (row["LOSS"], row["VALIDATION"], row["SIZE"]) == ("3.2500", "code=nan,wiki=3.5000", "3 MB")
+    with monkeypatch.context() as patch:
+        patch.delattr(Watcher, "poll")
+        assert list_all(Outputs(tmp_path), fake_run)[run.name] == row
+
+    record_event(run.events(0), MetricsEvent(step=9, loss=3.0), replica=0, attempt=1)
+    assert list_all(Outputs(tmp_path), fake_run)[run.name]["LOSS"] == "3.0000"
+
+
+def test_requeued_run_is_not_listed_with_its_stored_verdict(run, tmp_path, fake_run):
+    fake_run.on("squeue")
+    fake_run.on("sinfo")
+    assert list_all(Outputs(tmp_path), fake_run)[run.name]["VERDICT"] == "FAILED"
+    set_task_states(fake_run, "PENDING", "PENDING")
+    assert list_all(Outputs(tmp_path), fake_run)[run.name]["VERDICT"] != "FAILED"
+
+
+def test_size_of_a_conventional_job_of_version_1_15_is_that_of_its_directory(tmp_path, fake_run):
+    unpack(REPOSITORY / "tests" / "formats" / "1.15.0.tar.xz", tmp_path)
+    (tmp_path / "outputs/classic/51551215/data").write_bytes(os.urandom(3_000_000))
+    fake_run.on("squeue")
+    row = list_all(Outputs(tmp_path / "outputs"), fake_run)["tft-51551215"]
+    assert (row["SIZE"], row["VERDICT"]) == ("3 MB", "FINISHED")
