@@ -76,6 +76,20 @@ def test_simulated_gpu_reuses_freed_memory_unless_record_stream_is_called(record
     assert not other.any()
 
 
+@pytest.mark.parametrize("aborts", [False, True])
+def test_unawaited_collective_overwrites_its_output_late_unless_the_group_was_aborted(aborts: bool) -> None:
+    backend = torch.distributed.ProcessGroupNCCL(torch.distributed.HashStore(), 0, 1)
+    received = torch.zeros(3, device=GPU)
+    backend.alltoall_base(received, torch.ones(3, device=GPU), [3], [3])
+    if aborts:
+        backend.abort()
+
+    received.fill_(2)
+    torch.accelerator.current_stream().synchronize()
+    torch.accelerator.synchronize()
+    assert received.tolist() == [2 if aborts else 1] * 3
+
+
 def test_mixing_cpu_and_simulated_gpu_tensors_raises() -> None:
     with pytest.raises(RuntimeError, match="same device"):
         torch.ones(3, device=GPU) + torch.ones(3)

@@ -47,7 +47,13 @@ struct Collectives final : c10d::Backend {
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return 0; }
   c10d::ErrorType getError() override { return c10d::ErrorType::SUCCESS; }
-  void abort() override { gloo->abort(); }
+  /// ncclCommAbort waits for the communicator's kernels, so none of them writes to a tensor afterwards.
+  void abort() override {
+    gloo->abort();
+    Lock lock(all);
+    for (int device = 0; device < MOST_DEVICES; device++)
+      run_all(device, stream);
+  }
   void shutdown() override { gloo->shutdown(); }
 
   /// What the device has computed so far. The host does not wait for that with NCCL, but here the network needs it.
