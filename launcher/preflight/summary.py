@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from launcher.checkpoints.on_disk import STATE_BYTES_PER_PARAMETER
+from launcher.common.formatting import format_bytes
 from launcher.common.logs import ignore_errors
 from launcher.config.config_type import JobConfig
 from launcher.config.recipes import is_recipe_name
@@ -67,8 +68,8 @@ def describe_checkpoints(config: JobConfig, settings: Settings, parameters: int)
 
     size = parameters * STATE_BYTES_PER_PARAMETER
     # The oldest checkpoint is deleted only after the next one is complete.
-    total = f", up to {_format_bytes((kept + 1) * size)} on disk" if kept and not settings.keep_every else ""
-    return f"{text}; {_format_bytes(size)} each{total} (calculated)"
+    total = f", up to {format_bytes((kept + 1) * size)} on disk" if kept and not settings.keep_every else ""
+    return f"{text}; {format_bytes(size)} each{total} (calculated)"
 
 
 def disk_space_warnings(config: JobConfig, settings: Settings, parameters: int, initial_step: int) -> Iterator[str]:
@@ -82,8 +83,8 @@ def disk_space_warnings(config: JobConfig, settings: Settings, parameters: int, 
         free = shutil.disk_usage(next(folder for folder in (runs, *runs.parents) if folder.exists())).free
         if free < needed:
             yield (
-                f"warning: the checkpoints will not fit: they need up to {_format_bytes(needed)} (calculated) for "
-                f"the scheduled saves alone, but {settings.outputs} has {_format_bytes(free)} free. Free some space, "
+                f"warning: the checkpoints will not fit: they need up to {format_bytes(needed)} (calculated) for "
+                f"the scheduled saves alone, but {settings.outputs} has {format_bytes(free)} free. Free some space, "
                 "keep fewer checkpoints, or export TFT_OUTPUTS to use another disk"
             )
 
@@ -97,7 +98,3 @@ def _peak_checkpoint_count(config: JobConfig, keep_every: int, initial_step: int
         return len(earlier) + 1
     permanent: int = earlier[-kept - 1] // keep_every - initial_step // keep_every if keep_every else 0
     return permanent + int(kept) + 1
-
-
-def _format_bytes(size: int) -> str:
-    return f"{size / 1e9:,.0f} GB" if size >= 1e10 else f"{max(1, size / 1e6):,.0f} MB"
