@@ -1,4 +1,4 @@
-"""Compare the reported goodput with this test's own clock, in real runs with each kind of failure.
+"""Compare the reported goodput and costs with this test's own clock, in real runs with each kind of failure.
 
 The step time is fixed, and the step count comes from the program's output, so the reference uses no event.
 """
@@ -23,6 +23,8 @@ from tests.support.workspace import Terminal, Workspace
 
 STEP_SECONDS = 1.0
 TOLERANCE = 0.03
+#: The clock sees a step only when it polls the logs, and includes the checkpoints that the run saves meanwhile.
+COST_TOLERANCE_SECONDS = 2.5
 #: A training loop that saves every tenth step, and crashes once between two checkpoints.
 COMMAND = f"""
 import os, time, torch
@@ -82,13 +84,28 @@ class TimedRun:
         target = self.highest_step() + steps
         eventually(lambda: self.highest_step() >= target, 150, f"step {target}")
 
+    def delay(self) -> float:
+        """Return the clock's time minus the healthy time of all new steps, directly after a step."""
+        self.train(1)
+        return time.time() - self.highest_step() * STEP_SECONDS
+
+    def reported_cost(self) -> float:
+        incidents = json.loads(self.shell.launcher("monitor", self.run.name, "--once", "--json"))["incidents"]
+        return sum(incident["time_lost_s"] for incident in incidents)
+
     def check_goodput(self, after: str) -> dict[str, float]:
         """Assert that the monitor agrees with the clock, and return its failure metrics."""
         output = self.shell.launcher("monitor", self.run.name, "--once", "--json")
-        expected = self.highest_step() * STEP_SECONDS / (time.time() - self.launched_at)
+        seconds = time.time() - self.launched_at
+        expected = self.highest_step() * STEP_SECONDS / seconds
         failures: dict[str, float] = json.loads(output)["failures"]
         print(f"after {after}: clock {expected:.1%}, monitor {failures['goodput']:.1%}")
         assert failures["goodput"] == pytest.approx(expected, abs=TOLERANCE), after
+
+        hours = self.run.manifest().group_size * seconds / 3600  # Each group has one rank, and restarts in place.
+        print(f"rank hours: clock {hours:.4f}, monitor {failures['gpu_hours']:.4f}")
+        assert failures["gpu_hours"] == pytest.approx(hours, rel=2 * TOLERANCE), after
+        assert failures["gpu_hours_lost"] == pytest.approx(hours * (1 - expected), abs=2 * TOLERANCE * hours), after
         return failures
 
 
@@ -106,9 +123,15 @@ def test_reported_goodput_of_replica_groups_matches_wall_clock_after_faults(
 
     def recover_from(fault: Callable[[], object]) -> None:
         recoveries = timed.count_recoveries(1)
+        cost = timed.reported_cost()
+        delay = timed.delay()
         fault()
         eventually(lambda: timed.count_recoveries(1) > recoveries, 150, "replica 1 recovers")
-        timed.train(4)
+        timed.train(3)
+        delay = timed.delay() - delay
+        cost = timed.reported_cost() - cost
+        print(f"time lost: clock {delay:.1f} s, monitor {cost:.1f} s")
+        assert cost == pytest.approx(delay, abs=COST_TOLERANCE_SECONDS)
 
     try:
         timed.train(23)
@@ -122,7 +145,7 @@ def test_reported_goodput_of_replica_groups_matches_wall_clock_after_faults(
         recover_from(lambda: shell.launcher("drill", "hang", timed.run.name, "--replica=1", "--yes", timeout=150))
         timed.check_goodput("a hang")
 
-        eventually(lambda: 6 <= timed.highest_step() % 20 <= 12, 60, "the run is between two checkpoints")
+        eventually(lambda: 5 <= timed.highest_step() % 20 <= 9, 60, "the run is between two checkpoints")
         recover_from(lambda: [rank_of(timed.run, replica).kill() for replica in (0, 1)])
         assert timed.check_goodput("a rollback")["lost_to_repeated_work_s"] > 4
     finally:

@@ -1,7 +1,8 @@
 """Measure goodput: the time that a run's new steps would take in the healthy run, divided by its wall time.
 
 Every second since the first launch is booked exactly once, so the useful time and the losses add up to the wall time.
-Each commit closes an interval. The run's incidents determine which losses that interval is booked to.
+Each commit closes an interval. The run's incidents determine which losses that interval is booked to, and are charged
+with the interval. An incident costs its pauses and repeated steps, and the extra time of the steps that it slowed.
 """
 
 from __future__ import annotations
@@ -46,10 +47,16 @@ class TimeSplit(NamedTuple):
 
     useful: float
     lost: dict[TimeLoss, float]
+    useful_group_seconds: float
+    """The useful time, multiplied by the number of replica groups in the healthy run."""
+
+    @property
+    def total(self) -> float:
+        return self.useful + sum(self.lost.values())
 
     @property
     def goodput(self) -> float:
-        return self.useful / (self.useful + sum(self.lost.values()))
+        return self.useful / self.total
 
 
 class IntervalContext(NamedTuple):
@@ -101,6 +108,8 @@ class SizeAccount:
     """The new steps, of which a smaller one counts as its fraction of a full batch."""
     seconds: float = 0.0
     """The time spent on the new steps, at any speed."""
+    groups: int = 1
+    """The most replica groups that shared a step, which is less than the size if one has never started."""
 
     @property
     def step_seconds(self) -> float:
@@ -115,10 +124,14 @@ class GoodputLedger:
     launched_at: float = math.inf
     """Time of the run's first launch."""
     highest_step: int = 0
+    trained_steps: int = 0
+    """The number of new steps since that launch."""
     recent_commits: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=CURRENT_SPEED_COMMITS))
     """The time and number of the latest steps, including repeated ones."""
     accounts: dict[int, SizeAccount] = field(default_factory=dict)
     lost: dict[TimeLoss, float] = field(default_factory=lambda: dict.fromkeys(TimeLoss, 0.0))
+    rollback_cause: Incident | None = None
+    """The incident that is charged with the repeated steps."""
 
     @property
     def last_commit(self) -> float | None:
@@ -134,8 +147,9 @@ class GoodputLedger:
         """Return True if no group has completed ``step`` since the latest rollback."""
         return not self.recent_commits or step > self.recent_commits[-1][1]
 
-    def record_rollback(self, step: int) -> None:
+    def record_rollback(self, step: int, cause: Incident) -> None:
         """Record that the run continues from the checkpoint of ``step``."""
+        self.rollback_cause = cause
         if self.last_commit is not None:
             self.recent_commits = deque([(self.last_commit, step)], maxlen=CURRENT_SPEED_COMMITS)
 
@@ -145,10 +159,12 @@ class GoodputLedger:
         ``batch_fraction`` is the mean size of the steps since that commit, relative to a full batch.
         """
         account = self.accounts.setdefault(context.size, SizeAccount())
+        account.groups = max(account.groups, context.active)
         if not self.recent_commits:
             self.lost[TimeLoss.STARTUP] = max(0.0, t - self.launched_at)
             self.recent_commits.append((t, step))
             self.highest_step = step
+            self.trained_steps = 1
             return
 
         start, previous = self.recent_commits[-1]
@@ -160,9 +176,16 @@ class GoodputLedger:
             self.lost[loss] += seconds
 
         stepping = max(0.0, t - start - sum(losses.values()))
-        self.lost[TimeLoss.REPEATED_WORK] += stepping * (steps - new_steps) / steps
-        account.seconds += stepping * new_steps / steps
+        repeating = stepping * (steps - new_steps) / steps
+        self.lost[TimeLoss.REPEATED_WORK] += repeating
+        if self.rollback_cause is not None:
+            self.rollback_cause.charge.lost_seconds += repeating
+        account.seconds += stepping - repeating
         account.new_steps += new_steps * batch_fraction
+        self.trained_steps += new_steps
+        if context.incidents:
+            self._charge_incidents(start, losses, stepping - repeating, new_steps * batch_fraction, context)
+
         was_interrupted = bool(losses and context.incidents)
         if t > start and not was_interrupted:
             times = account.complete if context.active >= context.size else account.incomplete
@@ -170,29 +193,65 @@ class GoodputLedger:
         self.recent_commits.append((t, step))
         self.highest_step = max(self.highest_step, step)
 
+    def _charge_incidents(
+        self, start: float, losses: dict[TimeLoss, float], step_seconds: float, steps: float, context: IntervalContext
+    ) -> None:
+        """Divide the interval since ``start`` equally among its causes."""
+        if context.was_busy and not losses:  # The run would also have validated or saved without the incidents.
+            account = self.accounts[context.size]
+            step_seconds = min(step_seconds, steps * (account.incomplete.typical() or account.step_seconds))
+        causes = _find_causes(start, context)
+        share = 1 / len(causes)
+        for incident in causes:
+            incident.charge.add(share * sum(losses.values()), share * step_seconds, share * steps, context.size)
+
     def split(self, now: float, context: IntervalContext) -> TimeSplit | None:
         """Split the wall time up to ``now``. Returns None until a step time has been measured."""
         step_seconds = [account.step_seconds for account in self.accounts.values()]
         if self.last_commit is None or not any(step_seconds):
             return None
         lost = dict(self.lost)
-        initial_step_seconds = next(seconds for seconds in step_seconds if seconds)
-        first_step = min(lost[TimeLoss.STARTUP], initial_step_seconds)
+        initial = next(account for account in self.accounts.values() if account.step_seconds)
+        first_step = min(lost[TimeLoss.STARTUP], initial.step_seconds)
         lost[TimeLoss.STARTUP] -= first_step
 
         useful = first_step
+        useful_group_seconds = first_step * initial.groups
         for account, seconds in zip(self.accounts.values(), step_seconds, strict=True):
             healthy = min(account.seconds, account.new_steps * seconds)
             useful += healthy
+            useful_group_seconds += healthy * account.groups
             lost[TimeLoss.REDUCED_SPEED] += account.seconds - healthy
 
         if now > self.last_commit:
-            expected = self.normal_step_seconds(context.size) or max(step_seconds)
-            losses = _split_pause(self.last_commit, now, expected, context)
+            losses = self._split_current_pause(self.last_commit, now, context)
             for loss, seconds in losses.items():
                 lost[loss] += seconds
             lost[TimeLoss.REDUCED_SPEED] += max(0.0, now - self.last_commit - sum(losses.values()))
-        return TimeSplit(useful, lost) if useful else None
+        return TimeSplit(useful, lost, useful_group_seconds) if useful else None
+
+    def _split_current_pause(self, start: float, now: float, context: IntervalContext) -> dict[TimeLoss, float]:
+        slowest = max(account.step_seconds for account in self.accounts.values())
+        return _split_pause(start, now, self.normal_step_seconds(context.size) or slowest, context)
+
+    def incident_costs(self, incidents: Iterable[Incident], now: float, context: IntervalContext) -> list[float]:
+        """Return the seconds of training that each incident has cost up to ``now``."""
+        pause = 0.0
+        causes: Sequence[Incident] = ()
+        if self.last_commit is not None:
+            pause = sum(self._split_current_pause(self.last_commit, now, context).values())
+            causes = _find_causes(self.last_commit, context)
+
+        step_seconds = {size: account.step_seconds for size, account in self.accounts.items()}
+        costs = []
+        for incident in incidents:
+            charge = incident.charge
+            healthy = sum(steps * step_seconds[size] for size, steps in charge.steps_by_size.items())
+            cost = charge.lost_seconds + max(0.0, charge.step_seconds - healthy)
+            if any(incident is cause for cause in causes):
+                cost += pause / len(causes)
+            costs.append(cost)
+        return costs
 
     def normal_step_seconds(self, size: int) -> float:
         """Return the healthy step time with ``size`` groups, or 0 if unknown."""
@@ -219,6 +278,19 @@ class GoodputLedger:
         seconds = last_time - first_time
         overdue = max(0.0, now - last_time - 2 * seconds / steps)
         return steps / (seconds + overdue)
+
+
+def _find_causes(start: float, context: IntervalContext) -> Sequence[Incident]:
+    """Return the incidents that share the cost of the interval since ``start``.
+
+    A group that has long been missing is not charged with the pause in which another one fails or heals.
+    """
+    changed = []
+    for incident in context.incidents:
+        changed_at = max(incident.opened_at, incident.detected_at or 0.0, incident.rejoined_at or 0.0)
+        if changed_at > start:
+            changed.append(incident)
+    return changed or context.incidents
 
 
 def _split_pause(start: float, end: float, expected: float, context: IntervalContext) -> dict[TimeLoss, float]:

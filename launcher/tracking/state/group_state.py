@@ -47,6 +47,8 @@ class AttemptState:
     attempt: int = 0
     """The attempt number assigned by the group's launcher, or 0 if it is unknown."""
     launched_at: float = 0.0
+    last_event: float = 0.0
+    """Time of the latest event that names this attempt."""
     nodes: tuple[str, ...] = ()
     task: str = ""
     """The Slurm task that launched the attempt, or empty if its launch event was lost."""
@@ -149,6 +151,9 @@ class AttemptState:
         is_pending = self.restart_ordered_at > (self.last_commit or 0.0) and not self.has_ended
         return self.restart_ordered_at if is_pending else math.inf
 
+    def node_seconds(self, released_at: float) -> float:
+        return len(self.nodes) * max(0.0, released_at - self.launched_at)
+
     def record_startup_phase(self, phase: str, t: float) -> None:
         """Record the duration of a startup phase the first time that it ends."""
         if self.launched_at and phase not in self.startup_phases:
@@ -188,6 +193,8 @@ class GroupStatus:
 
     placed_at: float = 0.0
     """When the group was launched on its current nodes, ignoring in-place restarts."""
+    earlier_node_seconds: float = 0.0
+    """The `node_seconds` of the attempts before the latest one."""
     requeue_requested_at: float = 0.0
     """When its launcher or the guardian last asked Slurm to requeue it."""
     requeues: int = 0
@@ -219,7 +226,8 @@ class GroupStatus:
             if self.has_waited_long(t):
                 self.unproductive_since = t
         previous = self.latest_attempt
-        self.latest_attempt = AttemptState(attempt=attempt, launched_at=t, nodes=nodes, task=task)
+        self.earlier_node_seconds += previous.node_seconds(t if previous.restarts_in_place else previous.last_event)
+        self.latest_attempt = AttemptState(attempt=attempt, launched_at=t, last_event=t, nodes=nodes, task=task)
         if not previous.has_trained:  # The new attempt finds the same files.
             self.latest_attempt.incomplete_save = previous.incomplete_save
         if task:
@@ -228,6 +236,11 @@ class GroupStatus:
             self.has_unnamed_launches = True
         self.state = GroupState.STARTING
         self.since = t
+
+    def node_seconds(self, now: float) -> float:
+        """Return how long the group has occupied its nodes, summed over the nodes. Time in the queue does not count."""
+        attempt = self.latest_attempt
+        return self.earlier_node_seconds + attempt.node_seconds(now if self.is_running else attempt.last_event)
 
     def has_waited_long(self, t: float) -> bool:
         """Return True if a group without nodes has waited for longer than a requeue takes."""

@@ -134,6 +134,23 @@ class Rollback(NamedTuple):
         return f"{target}: {self.repeated_steps} {steps_are} repeated"
 
 
+@dataclass(slots=True)
+class Charge:
+    """An incident's share of the run's wall time, from which the goodput ledger calculates its cost."""
+
+    lost_seconds: float = 0.0
+    """The time of pauses and repeated steps."""
+    step_seconds: float = 0.0
+    """The time of the new steps that the run trained during the incident."""
+    steps_by_size: dict[int, float] = field(default_factory=dict)
+    """The number of those steps, by the size of the run."""
+
+    def add(self, lost_seconds: float, step_seconds: float, steps: float, size: int) -> None:
+        self.lost_seconds += lost_seconds
+        self.step_seconds += step_seconds
+        self.steps_by_size[size] = self.steps_by_size.get(size, 0.0) + steps
+
+
 @dataclass(slots=True, kw_only=True)
 class Incident:
     """The cause, recovery timeline and cost of one loss of a replica group or the lighthouse, in Unix seconds."""
@@ -197,6 +214,7 @@ class Incident:
     others_waited_s: float = 0.0
     rejoin_delay_s: float = 0.0
     """Extra time, compared with the median, that another group's step took when this group rejoined and healed."""
+    charge: Charge = field(default_factory=Charge)
 
     @property
     def cause(self) -> Cause:

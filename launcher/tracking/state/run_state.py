@@ -160,7 +160,11 @@ class RunState:
     @property
     def tokens(self) -> int:
         """Number of tokens consumed in all training phases."""
-        return sum(int(phase["tokens"]) for phase in self.manifest.phases[:-1]) + self.phase_tokens
+        return self.tokens_after(self.to_training_step(self.step))
+
+    def tokens_after(self, training_step: int) -> int:
+        earlier_phases = sum(int(phase["tokens"]) for phase in self.manifest.phases[:-1])
+        return earlier_phases + self._phase_tokens_after(training_step, self.batch_schedule)
 
     @property
     def planned_tokens(self) -> int | None:
@@ -219,6 +223,19 @@ class RunState:
         return any(group.state is GroupState.DONE and not group.latest_attempt.has_left for group in groups)
 
     @property
+    def is_over(self) -> bool:
+        """Whether the events show that the run trains no further."""
+        unfinished = [group for group in self.groups.values() if group.state is not GroupState.DONE]
+        has_given_up = bool(unfinished) and all(group.latest_attempt.fatal_error for group in unfinished)
+        return self.cancelled or self.reached_last_step or has_given_up
+
+    @property
+    def active_until(self) -> float:
+        """When a replica group was last active. Uploads and the lighthouse can log events long after that."""
+        times = [max(group.since, group.latest_attempt.last_event) for group in self.groups.values()]
+        return max([self.goodput.last_commit or 0.0, self.progress.local_step_at, *times])
+
+    @property
     def fatal_error(self) -> str:
         for group in self.groups.values():
             if group.latest_attempt.fatal_error:
@@ -256,8 +273,8 @@ class RunState:
 
     def time_split(self, now: float) -> TimeSplit | None:
         """Split the run's wall time into useful and lost time, if known."""
-        if self.finished:
-            now = max(group.since for group in self.groups.values())
+        if self.is_over:
+            now = self.active_until
         if self.progress.local_steps:  # The local steps since the last sync are not lost.
             now -= max(0.0, self.progress.local_step_at - (self.goodput.last_commit or 0.0))
         return self.goodput.split(now, self.interval_context)

@@ -14,6 +14,7 @@ from launcher.slurm.slurm_records import Job, Node
 from launcher.tracking.state import stalls
 from launcher.tracking.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.summary import RunSummary, summarize
 
 
 class ClusterStatus(NamedTuple):
@@ -73,6 +74,10 @@ class Snapshot:
     """Whether the group states may be out of date because the disk is full or events were recently delayed."""
     has_ended: bool = False
     """Whether a final poll found no active task, and no requeue is expected."""
+
+    @property
+    def summary(self) -> RunSummary | None:
+        return summarize(self.state, self.now, has_ended=self.has_ended)
 
     @property
     def has_unreadable_logs(self) -> bool:

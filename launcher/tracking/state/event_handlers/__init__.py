@@ -136,6 +136,8 @@ def _apply_to_group(state: RunState, group: GroupStatus, event: Event) -> str | 
         # The launch event was lost to a full disk.
         attempt_lifecycle.on_launch(state, group, LaunchEvent(t=event.t, attempt=event.attempt, host=event.host))
 
+    if event.attempt == group.attempt:
+        group.latest_attempt.last_event = max(event.t, group.latest_attempt.last_event)
     is_outdated = group.is_stale_event(event)
     if evidence := evidence_from_event(event):
         state.attribute_evidence(group, evidence, is_outdated=is_outdated)

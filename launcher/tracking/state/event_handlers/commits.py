@@ -226,7 +226,7 @@ def _record_rollback(state: RunState, step: int, *, is_from_peer: bool) -> str:
     state.steps_repeated += rollback.repeated_steps
     state.incidents[-1].steps_lost += rollback.repeated_steps
     state.incidents[-1].rollback = rollback
-    state.goodput.record_rollback(step)
+    state.goodput.record_rollback(step, state.incidents[-1])
     state.latest_failed_commit = (0, 0)  # The repeated steps can fail again.
     return f"the run ROLLED BACK to {rollback}"
 

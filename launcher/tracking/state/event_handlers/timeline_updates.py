@@ -43,11 +43,12 @@ def _record_activities(state: RunState, event: Event) -> None:
 def _activity_label(state: RunState, replica: int) -> str:
     group = state.group(replica)
     incident = state.unresolved_incident(replica)
-    if group.state is GroupState.LOST and incident is not None and incident.is_planned:
-        return "waiting"
+    label = STATE_LABELS[group.state]
+    if incident is not None and label in ("lost", "waiting", "training"):  # The outage lasts until the group's commit.
+        return "waiting" if incident.is_planned else "lost"
     if group.state is GroupState.TRAINING and group.latest_attempt.activity == "validation":
         return "validating"
-    return STATE_LABELS[group.state]
+    return label
 
 
 def _record_progress(state: RunState, t: float) -> None:
