@@ -36,6 +36,7 @@ from launcher.run.manifest import Manifest
 from launcher.run.run_secrets import for_display
 from launcher.tracking.state.incidents import Incident
 from launcher.tracking.state.run_state import RunState
+from launcher.tracking.state.summary import RunSummary
 
 #: Maximum number of incidents on the page. `monitor --once --json` lists all of them.
 MAX_INCIDENTS_SHOWN = 50
@@ -68,7 +69,7 @@ def render_html(history: RunHistory) -> str:
     activities = {span.activity for lane in history.lanes.values() for span in lane}
     now = datetime.datetime.fromtimestamp(history.end).astimezone()
 
-    return _load_template().render(
+    return load_template("report.html.j2").render(
         history=history,
         state=state,
         manifest=manifest,
@@ -76,7 +77,7 @@ def render_html(history: RunHistory) -> str:
         was_stopped=was_stopped,
         services=service_phrases(history.snapshot),
         speed=describe_speed(history.snapshot),
-        time_split=state.time_split(history.end),
+        summary=history.snapshot.summary,
         open_incidents=open_incidents,
         activities=activities,
         failures=run_metrics.failure_metrics(state, history.end),
@@ -85,19 +86,20 @@ def render_html(history: RunHistory) -> str:
         surplus=sum(state.is_surplus(group) for group in state.groups.values()),
         outages=outage_times,
         incidents=incidents,
+        costs=run_metrics.incident_costs(history.snapshot, incidents),
         restarts=_timed_restarts(state),
         startup_phases=median_startup_phases(state),
         flags=effective_flags(manifest.extra_args, without=RESUME_FIELDS),
         plan=_plan_by_topic(manifest),
-        loss=_plot_each_width(
+        loss=plot_each_width(
             partial(plots.plot_by_step, history.losses, outage_steps, history.validation, earlier=earlier.losses)
         ),
         learning_rate=history.learning_rates
-        and _plot_each_width(partial(plots.plot_by_step, history.learning_rates, (), earlier=earlier.learning_rates)),
+        and plot_each_width(partial(plots.plot_by_step, history.learning_rates, (), earlier=earlier.learning_rates)),
         gradient_norm=history.gradient_norms
-        and _plot_each_width(partial(plots.plot_by_step, history.gradient_norms, outage_steps)),
+        and plot_each_width(partial(plots.plot_by_step, history.gradient_norms, outage_steps)),
         sets=dict(zip(history.validation, itertools.cycle(plots.VALIDATION_COLORS), strict=False)),
-        timeline=_plot_each_width(
+        timeline=plot_each_width(
             partial(plots.plot_timeline, history.lanes, *throughput_series(history), outage_times, now.tzinfo)
         ),
         zone=now.tzname(),
@@ -105,7 +107,7 @@ def render_html(history: RunHistory) -> str:
 
 
 def _plan_by_topic(manifest: Manifest) -> dict[str, list[str]]:
-    """Group the lines of the plan by their labels, with the warnings first."""
+    """Group the lines of the plan by their labels."""
     topics: dict[str, list[str]] = {"warning": [], **{topic.value: [] for topic in Topic}, "note": []}
     for line in (*manifest.plan_lines, *manifest.plan_notes):
         label, _, text = line.replace("start: warning: ", "warning: ", 1).partition(": ")
@@ -113,10 +115,11 @@ def _plan_by_topic(manifest: Manifest) -> dict[str, list[str]]:
             topics[label].append(text)
         else:
             topics["note"].append(line)
+    del topics[Topic.REPRODUCIBILITY.value]  # The run's details have the current state.
     return {label: lines for label, lines in topics.items() if lines}
 
 
-def _plot_each_width(plot: Callable[..., Markup]) -> Markup:
+def plot_each_width(plot: Callable[..., Markup]) -> Markup:
     """Draw a plot for wide and narrow screens, so that it is readable on a phone."""
     box = Markup('<div class="{}">{}</div>')
     return Markup().join(box.format(name, plot(width=width)) for name, width in plots.WIDTHS.items())
@@ -130,8 +133,8 @@ def _format_code_spans(text: str) -> Markup:
     )
 
 
-def _load_template() -> jinja2.Template:
-    """Load the template, which sanitizes and escapes the strings that it prints."""
+def load_template(name: str) -> jinja2.Template:
+    """Load a template, which sanitizes and escapes the strings that it prints."""
 
     def finalize(value: Any) -> Any:
         return sanitize_text(value) if type(value) is str else value
@@ -153,8 +156,27 @@ def _load_template() -> jinja2.Template:
         "pluralize": pluralize,
         "format_duration": format_duration,
         "format_checkpoint_steps": format_checkpoint_steps,
+        "format_hours": _format_hours,
+        "format_throughput": _format_throughput,
+        "hours_label": _hours_label,
+        "incident_costs": run_metrics.incident_costs,
     }
-    return environment.get_template("report.html.j2")
+    return environment.get_template(name)
+
+
+def _format_hours(hours: float) -> str:
+    return f"{hours:,.0f}" if hours >= 100 else f"{hours:.3g}"
+
+
+def _format_throughput(summary: RunSummary) -> str:
+    if summary.tokens_per_second:
+        return f"{summary.tokens_per_second:,.0f} tokens/s"
+    return f"{summary.steps_per_second:.3g} steps/s"
+
+
+def _hours_label(states: Sequence[RunState]) -> str:
+    are_on_gpus = all(state.manifest.hardware.get("device", "cuda") == "cuda" for state in states)
+    return "GPU hours" if are_on_gpus else "Rank hours"
 
 
 def format_checkpoint_steps(steps: Sequence[int]) -> str:

@@ -7,7 +7,7 @@ import io
 import itertools
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 from markupsafe import Markup
@@ -19,7 +19,7 @@ from matplotlib.ticker import EngFormatter, MaxNLocator
 from launcher.extras.report.run_history import ActivitySpan
 
 #: Placeholder colors. `_to_svg` replaces each with the CSS variable of the same name.
-COLOR_NAMES = ("line", "curve", "earlier", "training", "validating", "healing", "waiting", "stalled", "lost")
+COLOR_NAMES = ("line", "curve", "earlier", "training", "validating", "healing", "waiting", "stalled", "lost", "slow")
 COLORS = {name: f"#0a0b{number:02x}" for number, name in enumerate(COLOR_NAMES)}
 STYLE: Any = {
     "svg.fonttype": "none",
@@ -54,6 +54,22 @@ TIME_FORMATS = ["%Y", "%b", "%b %d", "%H:%M", "%H:%M", "%H:%M:%S"]
 VALIDATION_COLORS = ("healing", "training", "lost", "waiting")
 
 
+class RunStyle(NamedTuple):
+    """How a comparison draws one run. matplotlib and CSS have the same names for these lines."""
+
+    line: str
+    color: str
+
+
+RUN_STYLES = [
+    RunStyle(line, color)
+    for line in ("solid", "dashed", "dotted")
+    for color in ("curve", "healing", "training", "lost", "stalled", "slow")
+]
+#: A compared curve with at most this many points marks each of them.
+MAX_MARKED_POINTS = 30
+
+
 def plot_by_step(
     values: Mapping[int, float],
     outages: Sequence[tuple[float, float]],
@@ -76,6 +92,28 @@ def plot_by_step(
 
         axes.margins(x=0)
         axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True))
+        return _to_svg(figure)
+
+
+def plot_runs(
+    curves: Sequence[tuple[RunStyle, Mapping[int, float]]], x_range: tuple[int, int], *, width: float
+) -> Markup:
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(width, 1.5 * CURVE_HEIGHT), layout="constrained")
+        axes = figure.subplots()
+        for style, points in curves:
+            axes.plot(
+                *_sorted_points(points),
+                color=COLORS[style.color],
+                linestyle=style.line,
+                marker="o" if len(points) <= MAX_MARKED_POINTS else "",
+                markersize=4,
+                clip_on=False,
+            )
+        first, last = x_range
+        axes.set_xlim(first, max(last, first + 1))
+        axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True))
+        axes.xaxis.set_major_formatter(lambda count, _: EngFormatter(sep="")(count).replace("G", "B"))
         return _to_svg(figure)
 
 
