@@ -51,6 +51,11 @@ class ReceivedRun:
         metrics = json.loads(self.config)["_wandb"]["value"]["m"]
         return {metric["1"]: metrics[metric["5"] - 1]["1"] for metric in metrics if "5" in metric}
 
+    def hidden_metrics(self) -> set[str]:
+        """Return the metrics for which W&B draws no chart. Field 6 lists a metric's options, and option 2 hides it."""
+        metrics = json.loads(self.config)["_wandb"]["value"]["m"]
+        return {metric["1"] for metric in metrics if 2 in metric.get("6", ())}
+
 
 class WandbServer:
     """The server, as a context manager. Set `status`, `delay`, `is_down` or `stopped` to change how it responds."""

@@ -273,8 +273,6 @@ class RunState:
 
     def time_split(self, now: float) -> TimeSplit | None:
         """Split the run's wall time into useful and lost time, if known."""
-        if self.is_over:
-            now = self.active_until
         if self.progress.local_steps:  # The local steps since the last sync are not lost.
             now -= max(0.0, self.progress.local_step_at - (self.goodput.last_commit or 0.0))
         return self.goodput.split(now, self.interval_context)
