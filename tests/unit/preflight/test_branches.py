@@ -71,7 +71,7 @@ def test_cooldown_from_the_latest_checkpoint_is_a_branch_while_its_parent_trains
 def test_report_names_the_other_branch(main, monkeypatch, capsys):
     submit(resume=main.run.checkpoints / "step-20").save(30)
     monkeypatch.setattr("launcher.extras.report.run_history.Slurm", lambda: None)
-    report("main", Path("outputs"))
+    report(["main"], Path("outputs"))
     printed = capsys.readouterr()
     assert printed.out.endswith("tft-2/report.html\n")
     assert "specify tft-1 (step 40)" in printed.err
