@@ -11,7 +11,6 @@ from launcher.common.errors import LAUNCHER
 from launcher.common.system import wait_until
 from launcher.node.exit_diagnosis import Failure, sort_root_cause_first
 from launcher.node.hangs.blamed_rank import RankSnapshot
-from launcher.node.hangs.rank_stacks import ProfileError
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import Ranks
 from launcher.replica_group.remote_ranks import RemoteRanks
@@ -102,12 +101,9 @@ def inspect_all_ranks(
         return sorted((rank for future in futures for rank in future.result()), key=lambda rank: rank.rank)
 
 
-def profile_rank(handles: Sequence[NodeRanks], number: int, seconds: float, path: str) -> str | None:
-    """Profile rank ``number`` into ``path``, and return an error message or None."""
-    try:
-        for handle in handles:
-            if handle.profile(number, seconds, path):
-                return None
-    except ProfileError as error:
-        return str(error)
+def profile_rank(handles: Sequence[NodeRanks], number: int, seconds: float, path: str) -> str:
+    """Profile rank ``number`` into ``path``, and return an error message or ""."""
+    for handle in handles:
+        if (problem := handle.profile(number, seconds, path)) is not None:
+            return problem
     return f"rank {number} is not running; run `{LAUNCHER} stacks` to list the running ranks"

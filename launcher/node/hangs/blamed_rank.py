@@ -121,13 +121,6 @@ class RankSnapshot:
     main_thread_bytes: int = 0
     """Bytes that its main thread has written. A rank may spend a long time writing small files from a single line."""
 
-    @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> RankSnapshot:
-        """Rebuild a snapshot from the JSON form of `dataclasses.asdict`."""
-        calls = [CollectiveCall(*call) for call in fields["calls"]]
-        stack = [StackFrame(**frame) for frame in fields["stack"]]
-        return cls(**{**fields, "calls": calls, "stack": stack, "seems_to_wait": WaitTarget(fields["seems_to_wait"])})
-
     @property
     def pending_calls(self) -> list[CollectiveCall]:
         return [call for call in self.calls if not call.done]

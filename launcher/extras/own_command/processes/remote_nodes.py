@@ -20,11 +20,9 @@ from launcher.extras.hooks.rank_records import ENDED_SUFFIX, NODES_DIR, RankReco
 from launcher.extras.own_command.processes import node_watcher
 from launcher.node.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
 from launcher.node.hangs.rank_stacks import (
-    PROFILE_TIMEOUT_BASE_SECONDS,
-    PROFILE_TIMEOUT_FACTOR,
-    ProfileError,
-    parse_profile_response,
+    profile_timeout,
 )
+from launcher.replica_group.remote_ranks import RANKS_ADAPTER
 
 #: Timeout for a node watcher's response. It must be below the 15 s for which `launcher stacks` waits.
 RESPONSE_TIMEOUT_SECONDS = 12.0
@@ -79,21 +77,19 @@ class RemoteNodes:
             threading.Thread(target=_terminate_node, args=(folder,), daemon=True).start()
         return bool(folders)
 
-    def profile(self, number: int, seconds: float, path: str) -> bool:
+    def profile(self, number: int, seconds: float, path: str) -> str | None:
         """Profile a remote rank, like `Ranks.profile`."""
         folder = next((folder for folder in self.folders() if number in read_records(folder)), None)
         if folder is None:
-            return False
+            return None
         request = {"do": "profile", "rank": number, "seconds": seconds}
-        response = node_watcher.send_request(
-            folder, request, PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS + RESPONSE_TIMEOUT_SECONDS
-        )
+        response = node_watcher.send_request(folder, request, profile_timeout(seconds) + RESPONSE_TIMEOUT_SECONDS)
         if response is None:
-            raise ProfileError(f"rank {number} wrote no profile: {folder.name} did not respond")
-        is_found = parse_profile_response(response["problem"])
-        if is_found:
+            return f"rank {number} wrote no profile: {folder.name} did not respond"
+        problem: str | None = response["problem"]
+        if problem == "":
             os.replace(node_watcher.profile_file(folder, number), path)
-        return is_found
+        return problem
 
 
 def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
@@ -116,7 +112,7 @@ def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tup
             for n, record in running.items()
         ]
         return NodeReport(ranks=silent)
-    return NodeReport(ranks=list(map(RankSnapshot.from_json, response["ranks"])), cpu_seconds=response["cpu_seconds"])
+    return NodeReport(ranks=RANKS_ADAPTER.validate_python(response["ranks"]), cpu_seconds=response["cpu_seconds"])
 
 
 def _terminate_node(folder: Path) -> None:

@@ -21,12 +21,9 @@ import pytest
 
 from launcher.node.hangs.blamed_rank import RankSnapshot, find_culprit
 from launcher.node.hangs.rank_stacks import (
-    ProfileError,
     RankProcess,
     inspect_ranks,
-    make_profile_response,
     parse_collectives,
-    parse_profile_response,
     process_state,
     record_profile,
     temporary_socket_dir,
@@ -112,24 +109,10 @@ def test_inspecting_rank_with_old_torch_yields_stack_but_no_collectives_or_profi
 ) -> None:
     with served_rank(tmp_path, sleeper.pid, OldHandler) as process:
         (rank,) = inspect_ranks([process])
-        with pytest.raises(ProfileError) as error:
-            record_profile(process, 0.1, str(tmp_path / "profile"))
+        problem = record_profile([process], 0, 0.1, str(tmp_path / "profile"))
+        assert record_profile([process], 1, 0.1, str(tmp_path / "profile")) is None
     assert (rank.trouble, str(rank.line), rank.calls) == ("", "my_loss.py:40", ())
-    assert str(error.value) == "rank 0 did not write a trace: a trace requires torch 2.10 or newer"
-
-
-def test_profile_results_keep_their_format_between_nodes() -> None:
-    def fail() -> bool:
-        raise ProfileError("no trace")
-
-    assert make_profile_response(lambda: True) == ""
-    assert make_profile_response(lambda: False) is None
-    assert make_profile_response(fail) == "no trace"
-
-    assert parse_profile_response("") is True
-    assert parse_profile_response(None) is False
-    with pytest.raises(ProfileError, match="no trace"):
-        parse_profile_response("no trace")
+    assert problem == "rank 0 did not write a trace: a trace requires torch 2.10 or newer"
 
 
 def test_inspect_ranks_returns_current_source_line_and_collective_calls(

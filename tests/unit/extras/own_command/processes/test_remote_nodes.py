@@ -227,6 +227,19 @@ def test_node_watcher_reports_stack_of_remote_rank_and_delivers_sigterm(
     assert not command.inspect_ranks(with_stacks=False)
 
 
+def test_profile_of_remote_rank_is_moved_to_its_path_or_its_problem_is_returned(tmp_path, monkeypatch):
+    node = register(tmp_path, 1)
+    responses = [{"problem": ""}, {"problem": "no trace"}, {"problem": None}, None]
+    monkeypatch.setattr(node_watcher, "send_request", lambda *request: responses.pop(0))
+    node_watcher.profile_file(node, 1).write_text("trace")
+    nodes, path = RemoteNodes(tmp_path), tmp_path / "profile.json"
+
+    assert nodes.profile(0, 0.1, str(path)) is None
+    results = [nodes.profile(1, 0.1, str(path)) for _ in range(4)]
+    assert results == ["", "no trace", None, "rank 1 wrote no profile: n1 did not respond"]
+    assert path.read_text() == "trace"
+
+
 def test_remote_ranks_without_node_watcher_count_as_active_in_stall_detection(folder: Path) -> None:
     command = command_in(folder)
     assert [command.inspect_ranks()[0].busy_polls for _ in range(2)] == [1, 2]
