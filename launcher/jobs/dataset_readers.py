@@ -27,24 +27,20 @@ NEW_NAME_ADVICE = "import the new data under a new --name, with --first-shard fo
 def protect_all_readers(
     env: Mapping[str, str], slurm: Slurm, echo: Echo, folder: Path, names: Collection[str], *, is_repair: bool = False
 ) -> None:
-    """Protect the runs of the clone and of ``TFT_OUTPUTS``, which share the clone's assets."""
-    roots = {default_outputs().resolve()}
-    if env.get("TFT_OUTPUTS"):
-        roots.add(Path(env["TFT_OUTPUTS"]).expanduser().resolve())
-    for root in sorted(roots):
-        require_no_reader(Outputs(root), slurm, echo, folder, names, is_repair=is_repair)
+    """Raise UsageError if changing the token files ``names`` would harm a run.
 
-
-def require_no_reader(
-    outputs: Outputs, slurm: Slurm, echo: Echo, folder: Path, names: Collection[str], *, is_repair: bool = False
-) -> None:
-    """Raise UsageError if changing the token files ``names`` would harm a run."""
+    The runs of the clone and of ``TFT_OUTPUTS`` share the clone's assets.
+    """
     if not names:
         return
     location = os.path.realpath(folder)
     changed = {location, *(os.path.join(location, name) for name in names)}
-    _require_no_active_reader(outputs, slurm, echo, folder, changed, is_repair=is_repair)
-    _require_no_stopped_reader(outputs, echo, folder, changed)
+    roots = {default_outputs().resolve()}
+    if env.get("TFT_OUTPUTS"):
+        roots.add(Path(env["TFT_OUTPUTS"]).expanduser().resolve())
+    for outputs in map(Outputs, sorted(roots)):
+        _require_no_active_reader(outputs, slurm, echo, folder, changed, is_repair=is_repair)
+        _require_no_stopped_reader(outputs, echo, folder, changed)
 
 
 def _require_no_active_reader(
