@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import os
 import resource
@@ -15,7 +14,7 @@ from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import probe_disk_full
 from launcher.common.import_paths import module_argv
 from launcher.common.logs import ignore_errors
-from launcher.common.system import CommandRunner, run, start_detached, wait_until
+from launcher.common.system import CommandRunner, run, signal_processes, start_detached, wait_until
 from launcher.lighthouse.client import connection_problem, status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
 from launcher.slurm.commands import Slurm
@@ -188,8 +187,7 @@ def terminate_supervisor(address: Address) -> None:
     """Stop a supervisor on this machine, with SIGKILL if necessary."""
     for stop_signal in (signal.SIGTERM, signal.SIGKILL):
         if is_supervisor_alive(address):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(address.pid, stop_signal)
+            signal_processes([address.pid], stop_signal)
         if wait_until(lambda: not is_supervisor_alive(address), STOP_TIMEOUT_SECONDS):
             return
     raise KitError(f"lighthouse process {address.pid} did not exit, even after SIGKILL")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import shutil
 import stat
@@ -13,6 +14,13 @@ from launcher.extras.hooks.file_systems import NFS_TYPES, file_system_of
 
 #: Prefix of the temporary directory in which a replacement file is written.
 TEMP_PREFIX = ".launcher-"
+
+
+def write_json(path: str | Path, value: object) -> None:
+    """Write a record for the launcher. Several processes may write the same one."""
+    temporary = Path(f"{path}.{os.getpid()}.part")
+    temporary.write_text(json.dumps(value))
+    temporary.replace(path)
 
 
 def is_safe_to_replace(path: str) -> bool:

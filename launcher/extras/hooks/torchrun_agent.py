@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from launcher.common.network import free_port
 from launcher.common.protocol.exit_causes import Cause
+from launcher.extras.hooks.atomic_write import write_json
 from launcher.extras.hooks.hook_config import HookConfig, read_hook_config
 from launcher.extras.hooks.rank_records import node_name
 from launcher.extras.hooks.script_log import abort_rank
@@ -134,6 +135,4 @@ class TorchrunHook:
         path = f"{self._env['TFT_RANKS']}/node-{self._env['TFT_NODE']}{suffix}.failed"
         if os.path.exists(path) and time.time() - os.path.getmtime(path) < FOLLOW_ON_FAILURE_SECONDS:
             return  # Another torchrun on this node failed first.
-        with open(f"{path}.part", "w") as file:
-            json.dump(exits, file)
-        os.replace(f"{path}.part", path)
+        write_json(path, exits)

@@ -15,6 +15,7 @@ from pathlib import Path
 from launcher.common import parent
 from launcher.common.errors import KitError
 from launcher.common.logs import logger
+from launcher.common.system import signal_processes
 from launcher.extras.own_command.parsing.script_copy import with_script_copy
 from launcher.extras.own_command.parsing.shell_script import SHELLS
 from launcher.extras.own_command.processes.command_process import CommandProcess
@@ -119,9 +120,7 @@ class ForegroundCommand(CommandProcess):
         if number == signal.SIGTERM and set(map(parent.process_name, pids)) & {*SHELLS, "slurm_script"}:
             # Signal the ranks instead, because the shell would exit before they could save.
             pids = [rank.pid for rank in self._live_processes()] or pids
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+        signal_processes(pids, number)
 
     def leave(self) -> None:
         """Request a graceful exit with SIGTERM."""
@@ -153,9 +152,7 @@ class ForegroundCommand(CommandProcess):
             logger.warning(
                 f"could not send SIGTERM to the command's job steps, so only local ranks receive it: {error}"
             )
-        for pid in ranks:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
+        signal_processes(ranks, signal.SIGTERM)
         return True
 
     def abort(self) -> None:

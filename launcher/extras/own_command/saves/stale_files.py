@@ -8,19 +8,10 @@ import os
 from pathlib import Path
 
 from launcher.extras.hooks.made_files import SHM_PREFIX
-from launcher.node.launch_spec import LaunchSpec
 
 #: Maximum difference between a file's mtime and the time at which `launcher/extras/hooks/made_files.py` recorded its
 #: creation. A larger difference suggests that the file belongs to another process.
 MTIME_TOLERANCE_SECONDS = 5.0
-
-
-def remove_stale_files(spec: LaunchSpec) -> None:
-    """Delete the stale files of earlier attempts.
-
-    Call this before the node's ranks start.
-    """
-    remove_from_earlier_attempts(Path(spec.folder), spec.node)
 
 
 def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:

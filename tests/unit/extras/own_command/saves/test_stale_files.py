@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from launcher.extras.own_command.saves import stale_files
-from launcher.node.launch_spec import LaunchSpec
 
 
 @pytest.fixture
@@ -27,11 +26,7 @@ def clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., N
         entries = [{"path": str(path), "at": time.time() - seconds_ago, "meets": meets} for path in paths]
         record = tmp_path / "0.1" / f"{host or os.uname().nodename}.made"
         record.write_text("\n".join(map(json.dumps, entries)))
-        env = {"TFT_RUN_BEGAN": str(time.time() - 60)}
-        spec = LaunchSpec(
-            entry="", flags=[], env=env, folder=str(tmp_path / "0.3"), ranks=1, master="", nodes="ab", node=node
-        )
-        stale_files.remove_stale_files(spec)
+        stale_files.remove_from_earlier_attempts(tmp_path / "0.3", node)
         record.unlink()
 
     return record_and_clean_up
