@@ -70,6 +70,20 @@ def test_groups_leave_in_turn_before_an_extended_limit(clock, slot, seconds):
     assert len(queries) <= 2 * 12 + 2
 
 
+@pytest.mark.parametrize(("slot", "seconds"), [(2, 600), (3, 300), (1, 240)])
+def test_group_leaves_in_turn_before_an_extended_shared_limit_whose_owner_has_already_left(clock, slot, seconds):
+    def query_limit():
+        if clock.now > 12 * HOUR - 630:
+            return None
+        return 8 * HOUR if clock.now < 7.5 * HOUR else 12 * HOUR
+
+    requests = LeaveRequests(slot, 600, lambda: 20 * HOUR)
+    requests.watch_shared_limit(query_limit)
+
+    assert departure(requests, clock, 12 * HOUR) == seconds - 1
+    assert requests.leave_reason() == TIME_IS_UP
+
+
 @pytest.mark.parametrize(("limit", "ends_run", "seconds"), [(900, False, 0), (900, True, 89), (8 * HOUR, True, 239)])
 def test_only_a_conventional_job_leaves_before_a_short_limit(clock, limit, ends_run, seconds):
     requests = LeaveRequests(1, 600, lambda: limit)
