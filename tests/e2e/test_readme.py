@@ -164,7 +164,7 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
     )
     assert (live_run.run.path / "report.html").is_file()
     assert list(live_run.run.path.glob("checkpoint/step-*/.metadata"))
-    assert finished.manifest().batch_schedule == "elastic"
+    assert finished.manifest().batch_schedule == "fixed"
     for run, dataset in ((live_run.run, "c4"), (finished, "c4-long")):
         assert [each["name"] for each in run.manifest().datasets] == [dataset]
 

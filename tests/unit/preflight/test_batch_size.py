@@ -42,17 +42,15 @@ def test_shipped_batch_sizes_table_matches_shipped_configs() -> None:
 @pytest.mark.parametrize(
     ("options", "samples", "schedule"),
     [
-        ({"replicas": 2}, 64, "elastic"),
-        ({"replicas": 6}, 48, "elastic"),
-        ({"replicas": 6, "batch_schedule": "fixed"}, 48, "fixed"),
-        ({"replicas": 6, "micro_batches_per_group": 0}, 64, "elastic"),
-        ({"replicas": 6, "micro_batches_per_group": 2}, 96, "elastic"),
-        ({"replicas": 6, "flags": ["--training.global_batch_size=128"]}, 128, "elastic"),
+        ({"replicas": 2}, 64, "fixed"),
+        ({"replicas": 6}, 48, "fixed"),
+        ({"replicas": 6, "batch_schedule": "elastic"}, 48, "elastic"),
+        ({"replicas": 6, "micro_batches_per_group": 0}, 64, "fixed"),
+        ({"replicas": 6, "micro_batches_per_group": 2}, 96, "fixed"),
+        ({"replicas": 6, "flags": ["--training.global_batch_size=128"]}, 128, "fixed"),
     ],
 )
-def test_copy_of_fast_config_fits_its_elastic_batch_to_the_array_unless_overridden(
-    tmp_path, options, samples, schedule
-):
+def test_copy_of_fast_config_fits_its_batch_to_the_array_unless_overridden(tmp_path, options, samples, schedule):
     config = tmp_path / "mine.toml"
     config.write_text((REPOSITORY / "configs" / "llama3.1-8b-fast.toml").read_text())
     plan = check_training(resolve_settings({"config": str(config), **options}, {}), needs_data=False)
@@ -67,7 +65,7 @@ def test_fast_config_differs_from_the_default_only_in_speed_settings():
     default["job"]["description"] = fast["job"]["description"]
     default["compile"]["enable"] = True
     default["activation_checkpoint"]["mode"] = "none"
-    default["training"] |= {"batch_schedule": "elastic", "fit_batch_to_groups": True}
+    default["training"]["fit_batch_to_groups"] = True
     assert fast == default
 
 
