@@ -17,7 +17,6 @@ from launcher.data.step_layout import closest_even_share
 from launcher.preflight import time_limits
 from launcher.preflight.step_time import (
     BACKWARD_FRACTION,
-    EMBEDDING_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
     HOST_COPY_BANDWIDTH,
     HOST_SECONDS,
@@ -63,7 +62,7 @@ class Assumptions:
     """The inputs of the model. The defaults describe Llama 3.1 8B on H100 nodes."""
 
     # Failure rate and failure types.
-    failures: float = assume(time_limits.FAILURES_PER_1000_NODE_DAYS, "failures per 1,000 node-days")
+    failures: float = assume(3.8, "failures per 1,000 node-days; the default is that of Meta's Llama 3 training")
     hangs: float = assume(0.1, "share of failures that are hangs rather than crashes")
     broken: float = assume(0.8, "share of failures that require a replacement node")
     common: float = assume(0.1, "share of failures that stop all replica groups, such as an outage of the storage")
@@ -226,14 +225,11 @@ def launcher_run_loss(scenario: Scenario, fixed_seconds: float | None = None) ->
 def one_group_loss(scenario: Scenario) -> float:
     """Return the loss of the built-in trainer with one replica group that spans all nodes and replicates within itself.
 
-    The group has the host time of several groups, because it runs the same step. FSDP all-reduces after every
-    micro-batch, and waits for the embedding. The guardian skips Slurm's requeue delay.
+    The group has the host time of several groups, because it runs the same step. FSDP sums its micro-batches and
+    all-reduces once per step, as in plain HSDP. The guardian skips Slurm's requeue delay.
     """
-    assumed, step, network = scenario.assumed, scenario.step, scenario.network
-    share = step.micro_batches_per_group
-    group = replace(step, groups=1, micro_batches=share, nodes_per_group=scenario.nodes)
-    embedding_bytes = 2 * (step.groups - 1) / step.groups * EMBEDDING_FRACTION * step.gradient_bytes
-    fixed_seconds = group.fixed_seconds + (share - 1) * embedding_bytes / network.bandwidth
+    assumed, step = scenario.assumed, scenario.step
+    fixed_seconds = replace(step, groups=1, micro_batches=1, nodes_per_group=scenario.nodes).fixed_seconds
 
     interval = (assumed.interval or SHIPPED_SAVE_INTERVAL) * step.total_compute_seconds / step.groups / 60
     supervised = replace(assumed, delay=0, checkpoints=interval, save=None)
@@ -356,14 +352,15 @@ def _missing_group_shares(scenario: Scenario) -> dict[int, float]:
     rate = assumed.failures_per_minute(scenario.nodes)
     run = time_limits.LimitedRun(
         groups=step.groups,
-        duration=assumed.days * time_limits.SECONDS_PER_DAY,
+        duration=60 * assumed.days * MINUTES_PER_DAY,
         time_limit=60 * assumed.limit or math.inf,
         step_seconds=step.seconds(scenario.network),
-        failures_per_day=rate * MINUTES_PER_DAY,
         restart_seconds=60 * assumed.start,
         pause_seconds=max(0.0, 60 * assumed.pause - DISCARDED_STEP_SECONDS) / 2,
     )
     absence = assumed.broken * (assumed.queue + assumed.start) + (1 - assumed.broken) * assumed.again
+    if assumed.limit and 60 * assumed.queue > run.notice:  # After such a wait, the group restarts alone once.
+        absence += assumed.broken * assumed.start
 
     shares: defaultdict[int, float] = defaultdict(float)
     for failed, chance in _poisson(rate * absence, limit=step.groups):

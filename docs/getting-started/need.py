@@ -6,9 +6,20 @@
     python docs/getting-started/need.py --split --gpus 64,2048     # where the time goes
     python docs/getting-started/need.py --break-even               # the sizes at which replica groups save GPU time
 
-Times are in minutes unless another unit is given. Replica groups have one node up to 256 GPUs. With one sample per GPU
-or more GPUs, they have up to eight nodes, as long as that leaves 16 groups. The model is in lost_time.py, and needs
-only the standard library.
+Times are in minutes unless another unit is given. The model is in lost_time.py, and needs only the standard library.
+Besides the options below, it assumes the following:
+
+- Replica groups have one node up to 256 GPUs. With one sample per GPU or more GPUs, they have up to eight nodes, as
+  long as that leaves 16 groups. They save at the intervals that the manual advises.
+- The base case has 4 million tokens per step, adjusted to one to eight samples per GPU. The shipped batch has 0.5
+  million, or one sample per GPU if that is more.
+- The other systems use plain hybrid sharded data parallelism (HSDP), and shard like the groups. They all-reduce once
+  per step, whereas torchtitan 0.2.2 does so after every micro-batch, and therefore loses more.
+- Their saves cost as much as the kit's, and stopping for the time limit costs two minutes. NVRx and the guardian avoid
+  Slurm's requeue delay. The retry script and NVRx pay for spare nodes wherever that saves time.
+
+--break-even uses the elastic batch if a node takes hours. It reports a win only if replica groups still lead with twice
+the host time per step, and also with a pause of 30 s.
 """
 
 from __future__ import annotations
@@ -80,10 +91,10 @@ def calculate_column(nodes: int, assumed: Assumptions) -> dict[str, float]:
     cases = [
         ("Base case", base, list(SYSTEMS)),
         ("Shipped batch", make_shipped_case(nodes, assumed), [SCRIPT, ONE_GROUP, FIXED, ELASTIC]),
-        ("No time limit", replace(base, assumed=replace(assumed, limit=0)), [SCRIPT, ELASTIC]),
+        ("No time limit", replace(base, assumed=replace(assumed, limit=0)), [SCRIPT, FIXED]),
         ("A node takes 4 hours", slow, [SCRIPT, ONE_GROUP, FIXED, ELASTIC]),
-        ("No overlap", replace(base, overlaps=False), [ELASTIC]),
-        ("Ethernet", replace(base, gigabytes_per_second=assumed.ethernet), [SCRIPT, ELASTIC]),
+        ("No overlap", replace(base, overlaps=False), [FIXED]),
+        ("Ethernet", replace(base, gigabytes_per_second=assumed.ethernet), [SCRIPT, FIXED]),
     ]
     return {f"{case} | {name}": SYSTEMS[name](scenario) for case, scenario, names in cases for name in names}
 
@@ -134,7 +145,7 @@ def compare_with_peer(run: Scenario, peer: Callable[[Scenario], float]) -> str:
 
 
 def print_break_even(assumed: Assumptions) -> None:
-    """Print at which sizes replica groups with the elastic batch lose less time than each peer, on InfiniBand."""
+    """Print at which sizes replica groups lose less time than each peer, on InfiniBand."""
     sizes = " | ".join(f"{GPUS_PER_NODE * nodes:,}" for nodes in COMPARED_NODE_COUNTS)
     print(f"| Batch | Wait for a node | Against | {sizes} GPUs |")
     print("|---" * (3 + len(COMPARED_NODE_COUNTS)) + "|")
@@ -147,7 +158,7 @@ def print_break_even(assumed: Assumptions) -> None:
             assumed=replace(assumed, queue=waits[wait]),
             batch_factor=batches[batch],
             gigabytes_per_second=assumed.network,
-            is_elastic=True,
+            is_elastic=waits[wait] > 0,
         )
         cells = [compare_with_peer(replace(run, nodes=nodes), peers[peer]) for nodes in COMPARED_NODE_COUNTS]
         print(f"| {batch} | {wait} | {peer} | {' | '.join(cells)} |")

@@ -1,21 +1,62 @@
 """The cost model's loss to time limits agrees with the real step protocol, for three days of 32 groups of a 70B model.
 
-Both get the same departures and returns. The simulation skips the hours in which all groups train undisturbed.
+The departures follow the launcher's rule, with random failures, queue times and startup times. The simulation skips
+the hours in which all groups train undisturbed.
 """
 
 import random
 from functools import partial
+from typing import NamedTuple
 
 import pytest
 
+from launcher.common.protocol.leave_order import leave_delay_fraction
 from launcher.preflight.step_time import NetworkModel, StepCostModel
-from launcher.preflight.time_limits import LimitedRun, draw_absences, split_into_quorums
+from launcher.preflight.time_limits import LimitedRun, missing_group_shares
+from launcher.replica_group.shared_time_limit import Allocation, choose_shared_limit
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 DAY = 86400
 STEP_SECONDS = 11.4
 QUIET_SECONDS = 4 * STEP_SECONDS
+
+
+class Absence(NamedTuple):
+    replica: int
+    leaves_at: float
+    returns_at: float
+
+
+def draw_absences(run, failures_per_day, rng):
+    """Yield the restarts for time limits. A failure only restarts its group's time limit."""
+
+    def allocate(replica, queued_at, starts_at):
+        return Allocation(replica=replica, queued_at=queued_at, starts_at=starts_at, ends_at=starts_at + run.time_limit)
+
+    tasks = {replica: allocate(replica, 0, 0) for replica in range(run.groups)}
+    failure_at = rng.expovariate(failures_per_day / DAY)
+    turns = {}
+    for now in range(0, int(run.duration), 10):
+        if now >= failure_at:
+            victim = rng.randrange(run.groups)
+            tasks[victim] = allocate(victim, now, now + 60)
+            turns.pop(victim, None)
+            failure_at += rng.expovariate(failures_per_day / DAY)
+
+        if not turns and min(task.ends_at for task in tasks.values()) > now + 2 * run.notice:
+            continue
+        for replica in tasks.keys() - turns.keys():
+            task = tasks[replica]
+            limit = choose_shared_limit(task, tasks.values(), run.notice, now) or task.ends_at
+            if limit <= now + 2 * run.notice:
+                signal_at = task.ends_at - rng.uniform(0, 30)  # Slurm signals a task early.
+                turns[replica] = min(limit, signal_at) - run.notice * (1 - leave_delay_fraction(replica))
+
+        for replica in [replica for replica, turn in turns.items() if turn <= now]:
+            leaves_at = turns.pop(replica)
+            tasks[replica] = allocate(replica, leaves_at, leaves_at + rng.uniform(30, 90))
+            yield Absence(replica, leaves_at, tasks[replica].starts_at + rng.uniform(225, 255))
 
 
 def without_quiet_hours(absences):
@@ -26,14 +67,14 @@ def without_quiet_hours(absences):
         yield absence._replace(leaves_at=absence.leaves_at - skipped, returns_at=absence.returns_at - skipped)
 
 
-def modeled_loss(run, absences, is_elastic):
+def modeled_loss(run, is_elastic):
     network = NetworkModel(name="", bandwidth=1)
     step = StepCostModel(
         groups=run.groups, micro_batches=run.groups, total_compute_seconds=run.groups * STEP_SECONDS, gradient_bytes=0
     )
     batches = sum(
-        seconds * step.batches_per_second(network, missing, is_elastic=is_elastic)
-        for missing, seconds in split_into_quorums(run, absences, run.duration)
+        share * run.duration * step.batches_per_second(network, missing, is_elastic=is_elastic)
+        for missing, share in missing_group_shares(run).items()
     )
     return run.duration - batches * step.seconds(network)
 
@@ -81,11 +122,18 @@ def simulated_loss(run, absences, is_elastic, monkeypatch):
 @pytest.mark.parametrize("is_elastic", [False, True])
 @pytest.mark.parametrize(("groups", "days"), [(8, 2), pytest.param(32, 3, marks=pytest.mark.release)])
 def test_cost_model_agrees_with_the_step_protocol(groups, days, is_elastic, monkeypatch):
-    run = LimitedRun(
-        groups=groups, duration=days * DAY + 3600, time_limit=DAY, step_seconds=STEP_SECONDS, failures_per_day=1
-    )
-    absences = list(draw_absences(run, days * DAY, random.Random(0)))
-    modeled = modeled_loss(run, absences, is_elastic)
+    run = LimitedRun(groups=groups, duration=days * DAY + 3600, time_limit=DAY, step_seconds=STEP_SECONDS)
+    absences = list(draw_absences(run, 3, random.Random(0)))
+    modeled = modeled_loss(run, is_elastic)
     simulated = simulated_loss(run, absences, is_elastic, monkeypatch)
     print(f"{len(absences)} restarts cost {modeled:.0f} s in the model and {simulated:.0f} s in the simulation")
     assert modeled == pytest.approx(simulated, rel=0.15)
+
+
+def test_groups_are_missing_as_long_as_modeled_after_many_failures():
+    run = LimitedRun(groups=32, duration=5 * DAY, time_limit=DAY / 6, step_seconds=STEP_SECONDS, pause_seconds=0)
+    disturbed_seconds = disturbed_until = 0.0
+    for absence in sorted(draw_absences(run, 10, random.Random(0)), key=lambda absence: absence.leaves_at):
+        disturbed_seconds += max(0.0, absence.returns_at - max(absence.leaves_at, disturbed_until))
+        disturbed_until = max(disturbed_until, absence.returns_at)
+    assert 1 - missing_group_shares(run)[0] == pytest.approx(disturbed_seconds / run.duration, rel=0.15)

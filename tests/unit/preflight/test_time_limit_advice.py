@@ -15,8 +15,8 @@ TRAINING = PreflightResult(file_values={}, samples_per_step=512, typical_tokens_
 @pytest.mark.parametrize(
     ("schedule", "limit", "steps", "advice"),
     [
-        ("fixed", "1-00:00:00", 3_000_000, "--batch-schedule elastic"),
-        ("fixed", "4:00:00", 3_000_000, "--batch-schedule elastic --time 8:00:00"),
+        ("fixed", "1-00:00:00", 3_000_000, None),
+        ("fixed", "4:00:00", 3_000_000, "--time 8:00:00"),
         ("elastic", "2:00:00", 3_000_000, "--time 8:00:00"),
         ("elastic", "1-00:00:00", 3_000_000, None),
         ("fixed", "1:00:00", 1000, None),
@@ -30,9 +30,8 @@ def test_plan_warns_of_costly_time_limits_until_its_advice_is_followed(tmp_path,
     warning = describe_time_limit_cost(settings, training, limit)
     assert " ".join(re.findall("`(.*?)`", warning)) == (advice or "")
 
-    flags = dict(re.findall(r"--(\S+) (\S+)", advice or ""))
-    training = replace(training, batch_schedule=flags.get("batch-schedule", schedule))
-    assert describe_time_limit_cost(settings, training, flags.get("time", limit)) == ""
+    advised_limit = advice.removeprefix("--time ") if advice else limit
+    assert describe_time_limit_cost(settings, training, advised_limit) == ""
 
 
 @pytest.mark.parametrize(("nodes_per_replica", "warns"), [(1, True), (4, False)])

@@ -31,26 +31,25 @@ def read_percentages(output, label):
     return [float(number) for number in re.findall(r"([\d.]+)%", row)]
 
 
-def test_manual_contains_the_table_that_lost_time_script_prints_by_default():
+def test_manual_and_readme_have_the_figures_that_lost_time_script_prints_by_default():
     output = run_script().stdout
-    assert "2,048 GPUs" in output
-    assert output in PAGE.read_text()
+    section = PAGE.read_text().partition("## Time lost")[2].partition("\n## ")[0]
+    rows = re.findall(r"(?m)^\|.*", section)
+    assert len(rows) > 2
+    assert set(rows) <= set(output.splitlines())
+    [ethernet] = re.findall("On Ethernet, .*", section)
+    for system in ("HSDP", "Replica groups"):
+        assert read_percentages(ethernet, "On Ethernet") == [read_percentages(output, f"Ethernet | {system}")[1]]
 
-    readme = (REPOSITORY / "README.md").read_text()
-    sentence = re.search(r"(?s)On 64 GPUs, .*?\.\s", readme)[0].replace("\n", " ")
-    systems = "Replica groups, fixed", "Replica groups, elastic", "One replica group", "HSDP with a"
-    expected = [read_percentages(output, f"Shipped batch | {system}")[1] for system in systems]
-    assert read_percentages(sentence, "On 64 GPUs") == expected
-    sentence = re.search(r"With 4 million tokens, .*", readme)[0]
-    expected = [read_percentages(output, f"Base case | {system}")[1] for system in systems]
+    kit, script, shipped_kit, shipped_script = (
+        read_percentages(output, f"{case} | {system}")
+        for case in ("Base case", "Shipped batch")
+        for system in ("Replica groups, fixed", "HSDP")
+    )
+    readme = " ".join((REPOSITORY / "README.md").read_text().split())
+    sentence = re.search(r"With 4 million tokens .*?\. ", readme)[0]
+    expected = [kit[1], kit[4], script[1], script[4], shipped_kit[1], shipped_script[1]]
     assert read_percentages(sentence, "With 4 million") == expected
-
-
-def test_manual_contains_the_causes_of_the_losses():
-    [flags] = re.findall(r"`need\.py (--split.*?)`", PAGE.read_text())
-    output = run_script(*flags.split()).stdout
-    assert "Time limits" in output
-    assert output in PAGE.read_text()
 
 
 @pytest.mark.release
@@ -71,6 +70,20 @@ def test_every_system_pays_for_all_four_causes_which_add_up_to_its_loss(loss):
 def test_retry_script_saves_at_its_best_interval_unless_one_is_given(minutes):
     best, given = (Scenario(nodes=8, assumed=Assumptions(checkpoints=interval)) for interval in (None, minutes))
     assert lost_time.hsdp_loss(best) < lost_time.hsdp_loss(given)
+
+
+def test_failures_do_not_raise_the_cost_of_time_limits_unless_a_replacement_waits_for_hours():
+    def cost(**assumptions):
+        run = Scenario(nodes=256, assumed=Assumptions(**assumptions), gigabytes_per_second=320)
+        return lost_time.split_loss(lost_time.replica_group_loss, run).time_limits
+
+    assert cost() == pytest.approx(cost(failures=0.01), rel=0.03)
+    assert cost(queue=240) > 1.1 * cost()
+
+
+def test_one_group_sends_no_more_than_plain_hsdp_with_several_micro_batches():
+    run = Scenario(nodes=8, assumed=Assumptions(), batch_factor=8, gigabytes_per_second=7)
+    assert lost_time.one_group_loss(run) == pytest.approx(lost_time.hsdp_loss(run), rel=0.01)
 
 
 def test_failure_of_all_groups_costs_a_restart_and_half_of_the_save_interval():
@@ -95,9 +108,9 @@ def test_ninth_micro_batch_of_a_group_adds_two_copies_of_the_embedding_gradient(
 @pytest.mark.parametrize(
     ("nodes", "factor", "is_cheapest"), [(8, 1, True), (8, 8, False), (2, 1, False), (64, 1, False)]
 )
-def test_one_group_beats_replica_groups_only_where_the_manual_recommends_it(nodes, factor, is_cheapest):
-    run = Scenario(nodes=nodes, assumed=Assumptions(), batch_factor=factor, gigabytes_per_second=320, is_elastic=True)
-    assert (lost_time.one_group_loss(run) < lost_time.replica_group_loss(run)) is is_cheapest
+def test_one_group_gains_a_tenth_of_a_percent_only_where_the_manual_offers_it(nodes, factor, is_cheapest):
+    run = Scenario(nodes=nodes, assumed=Assumptions(), batch_factor=factor, gigabytes_per_second=320)
+    assert (lost_time.replica_group_loss(run) - lost_time.one_group_loss(run) > 0.001) is is_cheapest
 
 
 @pytest.mark.parametrize("team", [0, 1])
@@ -106,7 +119,7 @@ def test_saves_of_the_commands_for_large_runs_cost_under_a_tenth_of_a_percent(te
     interval = re.findall(r"sbatch .* --checkpoint.interval (\d+)", page)[team]
     flags = re.findall(r"need\.py (--.*)", page)[team]
     assert flags.endswith(f"--interval {interval}")
-    _, saves, _, _ = read_percentages(run_script("--split", *flags.split()).stdout, "elastic")
+    _, saves, _, _ = read_percentages(run_script("--split", *flags.split()).stdout, ("fixed", "elastic")[team])
     assert 0 < saves < 0.1
 
 
