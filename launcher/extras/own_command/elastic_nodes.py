@@ -120,7 +120,7 @@ def free_nodes(context: TaskContext) -> list[str]:
         is_available = node.state == "idle" and node.name not in excluded
         if is_available and all(is_compatible_node(node, allocated) for allocated in own):
             free.append(node.name)
-    if not free or slurm.queued_job_ids(["PENDING"]):
+    if not free or slurm.queued_arrays(["PENDING"]):
         return []
     # The job's reservation or constraint may rule out these nodes.
     return free if allows_placement(slurm, slurm.job_fields(context.task_id), f"--nodelist={free[0]}") else []
