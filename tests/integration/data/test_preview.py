@@ -13,7 +13,8 @@ from typer.testing import CliRunner
 
 from launcher.cli.main import app
 from launcher.data import preview
-from launcher.data.assets import command, convert, tokenizer_training
+from launcher.data.assets import convert, tokenizer_training
+from tests.support.dataset_imports import import_text
 
 STORY = 'def greet(name):\n\tprint("Hello, Zürich")\nENDS HERE in 北京'
 
@@ -46,7 +47,7 @@ def bert_tokenizer(folder: Path) -> Path:
 
 def import_and_preview(tmp_path: Path, tokenizer: Path, *texts: str) -> list[str]:
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'text': text})}\n" for text in texts))
-    return [*preview.preview_lines(command.import_text(tmp_path, "mine", [tmp_path / "a.jsonl"], tokenizer, print))]
+    return [*preview.preview_lines(import_text(tmp_path, "mine", [tmp_path / "a.jsonl"], tokenizer, print))]
 
 
 def test_dataset_preview_shows_decoded_documents_with_visible_special_tokens(tmp_path: Path) -> None:
@@ -84,9 +85,7 @@ def test_dataset_preview_warns_about_duplicate_documents(tmp_path: Path) -> None
     copy = tmp_path / "copy of a.txt"
     for file in (copy, tmp_path / "b.txt"):
         file.write_text(STORY)
-    *_, last = preview.preview_lines(
-        command.import_text(tmp_path, "mine", [copy, tmp_path / "b.txt"], tokenizer, print)
-    )
+    *_, last = preview.preview_lines(import_text(tmp_path, "mine", [copy, tmp_path / "b.txt"], tokenizer, print))
     assert last.startswith("copy of a has the same text as b, so the model reads it twice")
 
 

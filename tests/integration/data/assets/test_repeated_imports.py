@@ -16,10 +16,11 @@ import pytest
 from tokenizers import Tokenizer
 
 from launcher.common.errors import UsageError
-from launcher.data.assets import command, conversion, convert, text_folder
+from launcher.data.assets import conversion, convert, text_folder
 from launcher.data.assets.formats.documents import ReadOptions
 from launcher.data.completeness import find_gaps
 from launcher.data.document_index import load_indexes
+from tests.support.dataset_imports import import_text
 from tests.support.text_shards import WORDS, dataset_files, write_tokenizer
 
 WEB = Path("assets/web")
@@ -48,7 +49,7 @@ def write(path, *labels):
 def run(*paths, echo=print, replace=False, **options):
     """Import the paths, and return the labels of each token file's documents."""
     files = [Path(path) for path in paths]
-    command.import_text(Path(), "web", files, Path("tokenizer"), echo, ReadOptions(**options), remove_others=replace)
+    import_text(Path(), "web", files, Path("tokenizer"), echo, ReadOptions(**options), remove_others=replace)
     assert not list(find_gaps(WEB))
     decoder = Tokenizer.from_file("tokenizer/tokenizer.json")
     labels = {}
