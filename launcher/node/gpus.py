@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
+import time
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -16,6 +18,8 @@ from launcher.common.system import background_thread, wait_until
 
 #: Interval between GPU samples.
 SAMPLE_INTERVAL_SECONDS = 15.0
+#: A GPU's samples are recorded until this long after it was last throttled, so that the monitor sees it recover.
+RECOVERY_SECONDS = 900.0
 #: How long to wait, per GPU, for killed ranks to release their memory.
 MEMORY_RELEASE_TIMEOUT_SECONDS = 5.0
 #: Timeout for the final sample. A failed driver may never respond.
@@ -150,12 +154,18 @@ def _sample_loop(record: RecordEvent, stop: threading.Event) -> None:
         nvml.nvmlInit()
         devices = {index: nvml.nvmlDeviceGetHandleByIndex(index) for index in visible_gpus(nvml)}
         errors = {index: _register_xid_events(nvml, device) for index, device in devices.items()}
+        throttled_at = dict.fromkeys(devices, -math.inf)
         while True:
             is_last = stop.is_set()
             for index in devices:  # Xid errors first, because a faulty GPU may not respond to other queries
                 _emit_xid_errors(nvml, index, errors[index], record)
             for index, device in devices.items():
-                _emit_throttle_reasons(nvml, index, device, record)
+                with ignore_errors(nvml.NVMLError):  # not supported by every GPU and driver
+                    reasons = _throttle_reasons(nvml, device)
+                    if reasons:
+                        throttled_at[index] = time.monotonic()
+                    if time.monotonic() - throttled_at[index] < RECOVERY_SECONDS:
+                        record(GpuEvent(gpu=index, slowed=reasons))
             if is_last:
                 return
             stop.wait(SAMPLE_INTERVAL_SECONDS)
@@ -168,10 +178,9 @@ def _register_xid_events(nvml: Any, device: Any) -> Any:
     return errors
 
 
-def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: RecordEvent) -> None:
-    with ignore_errors(nvml.NVMLError):  # not supported by every GPU and driver
-        reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
-        record(GpuEvent(gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit]))
+def _throttle_reasons(nvml: Any, device: Any) -> list[str]:
+    reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
+    return [name for bit, name in THROTTLE_REASONS.items() if reasons & bit]
 
 
 def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: RecordEvent) -> None:

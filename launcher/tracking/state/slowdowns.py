@@ -314,7 +314,10 @@ class SlowdownDetector:
             self._started_at = t
         else:
             self._add_sample(sample)
-        self._next_sample_at = t + self._sample_interval(t)
+        # Timings may arrive only once per interval, so waiting for them must not delay the later samples too.
+        interval = self._sample_interval(t)
+        is_on_schedule = t - self._next_sample_at < interval
+        self._next_sample_at = (self._next_sample_at if is_on_schedule else t) + interval
 
     def _sample_interval(self, t: float) -> float:
         """Return the sampling interval, which grows while the groups train together."""

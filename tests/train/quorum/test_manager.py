@@ -167,7 +167,8 @@ def test_log_keeps_parsed_lines_and_only_the_tracebacks_of_unexpected_errors(
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(logging.getLogger("torchft.manager"), "filters", [])
     caplog.set_level(logging.INFO, "torchft.manager")
-    omit_routine_messages(is_first_rank=is_first_rank)
+    monkeypatch.setattr(logging.getLogger(), "filters", [])
+    omit_routine_messages(is_first_rank=is_first_rank, commit_interval=10)
     lost_peer = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer [::1]:17803"
 
     with lighthouse() as address, single_rank_manager(address) as manager:

@@ -1,40 +1,40 @@
-"""The timing report must not delay the next step."""
+"""Tests of how often a rank reports the hash of its weights."""
 
-from pathlib import Path
-from unittest.mock import patch
+from __future__ import annotations
+
+from types import SimpleNamespace
 
 import pytest
+import torch
 
-from launcher.run.directory import RunDir
-from launcher.train.metrics import node_load, step_timer
-from tests.support.real_groups import STEPS, Rank, run_groups
-
-pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
-
-
-def note_socket_scans(rank: Rank) -> list[bool]:
-    """Return for each scan of the sockets whether it ran within a forward and backward pass."""
-    model = rank.components.model
-    forward_backward = model.forward_backward
-    running, scans = [], []
-
-    def observed_pass(*arguments):
-        running.append(True)
-        loss = forward_backward(*arguments)
-        running.clear()
-        return loss
-
-    with (
-        patch.object(model, "forward_backward", observed_pass),
-        patch.object(node_load, "open_sockets", lambda: scans.append(bool(running)) or {}),
-        patch.object(step_timer, "REPORT_INTERVAL_SECONDS", 0.0),
-    ):
-        rank.train()
-    rank.components.recorder.flush()
-    return scans
+from launcher.train.metrics.step_timer import StepTiming
+from launcher.train.step import weight_reports
+from launcher.train.step.weight_reports import NEW_QUORUM_SECONDS, WeightReports
 
 
-def test_sockets_are_scanned_during_the_backward_pass_except_at_the_shutdown(tmp_path: Path) -> None:
-    (ranks,) = run_groups(tmp_path, note_socket_scans, groups=1)
-    assert ranks == [[True] * (STEPS - 1) + [False]] * 2
-    assert RunDir(tmp_path).events(0).read_text().count('"delayed"') == 2 * STEPS
+@pytest.mark.parametrize(
+    ("groups", "step_seconds", "device", "is_deterministic", "intervals"),
+    [
+        (64, 1.4, "cuda", False, [4, 32, 4]),
+        (48, 1.4, "cuda", False, [3, 24, 3]),
+        (2, 1.4, "cuda", False, [1, 32, 1]),
+        (2, 40.0, "cuda", False, [1, 1, 1]),
+        (2, 0.0, "cuda", False, [1, 1, 1]),
+        (2, 1.4, "cuda", True, [1, 1, 1]),
+        (2, 1.4, "cpu", False, [1, 1, 1]),
+    ],
+)
+def test_hashes_become_rare_until_the_next_quorum(
+    monkeypatch, groups, step_seconds, device, is_deterministic, intervals
+):
+    now = 0.0
+    monkeypatch.setattr(weight_reports, "time", SimpleNamespace(monotonic=lambda: now))
+    model = SimpleNamespace(parameters=list, device=torch.device(device))
+    reports = WeightReports(model, None, SimpleNamespace(latest=StepTiming(1, {"compute": step_seconds})))
+
+    found = []
+    for quorum_id in 1, 1, 2:
+        now += NEW_QUORUM_SECONDS
+        reports.track_quorum(quorum_id)
+        found.append(next(n for n in range(1, 99) if reports.is_due(n, groups, is_deterministic=is_deterministic)))
+    assert found == intervals

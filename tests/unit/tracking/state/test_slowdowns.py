@@ -96,6 +96,19 @@ def slowdown(replica: int, part: str, seconds: float, rank: int | None = None, *
     return change
 
 
+@pytest.mark.parametrize("report_seconds", [31, 45, 59])
+def test_rare_timing_reports_delay_the_finding_by_at_most_one_report(report_seconds):
+    run = SimulatedRun()
+    for _ in range(3600 // report_seconds):
+        run.t += report_seconds
+        run._report_timings(lambda *_: None)
+
+    for _ in range(360 // report_seconds + 2):
+        run.t += report_seconds
+        run._report_timings(slowdown(1, "read", 1.0))
+    assert run.state.slowdown_detector.step_slowdown.replica == 1
+
+
 def slow_network(t: float, replica: int, rank: int, timings: dict[str, float]) -> None:
     """Simulate a bad cable in group 1, which slows down the exchange of all groups."""
     timings["exchange"] *= 5
