@@ -1,162 +1,138 @@
 """Store a partial replay of a run's logs, so that a later reader has to replay only the rest.
 
-The cache is disposable, and is not a stable format. It is ignored unless the same code wrote it for the same log files,
-which may only have grown since. The guardian updates it (`maintain_replay_cache` in `watcher.py`).
+The cache is plain data (`state_encoding.py`), which all users and all versions of the kit share. It is ignored unless
+it was made from the same logs, which may only have grown since. A user who cannot write to the run directory keeps any
+update in a private folder.
 """
 
 from __future__ import annotations
 
 import base64
-import enum
-import functools
 import hashlib
-import io
+import json
 import os
-import pickle
-import sys
 import time
 import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from launcher.common.events.event_types import Event
-from launcher.common.files import write_atomic
+from launcher.common.files import exists_in_listing, write_atomic
+from launcher.common.logs import ignore_errors
 from launcher.run.directory import RunDir
-from launcher.tracking.logs.event_stream import RunDirSource, unrotated_name
+from launcher.tracking import state_encoding
+from launcher.tracking.logs.event_stream import LogPosition, unrotated_name
 from launcher.tracking.state.event_handlers import MonitorNotice
 from launcher.tracking.state.run_state import RunState
 
-#: A log counts as unchanged if this many bytes before its previous end are the same.
+#: Increase this only if a released cache would give other figures than a full replay. Every stored run is then read
+#: again from its start.
+CACHE_FORMAT = 1
+#: A log counts as unchanged if this many bytes before the cached position are the same.
 TAIL_BYTES = 512
-#: The modules and packages whose classes or constants a cache depends on. A change in their code invalidates it.
-CACHED_MODULES = (
-    "launcher.common.events",
-    "launcher.common.protocol.exit_causes",
-    "launcher.common.protocol.hang_timeouts",
-    "launcher.data.batch_schedule",
-    "launcher.lighthouse.group_numbers",
-    "launcher.lighthouse.log_parser",
-    "launcher.lighthouse.registry",
-    "launcher.run.directory",
-    "launcher.run.loss_trend",
-    "launcher.run.manifest",
-    "launcher.tracking",
-)
-#: The only other objects that a cache may refer to.
-STANDARD_OBJECTS = {("collections", "Counter"), ("collections", "deque"), ("re", "_compile")}
+#: Saving a private cache deletes those that are older than this.
+PRIVATE_CACHE_SECONDS = 30 * 86400.0
 
 
 class Replay(NamedTuple):
     """The result of applying a run's events up to some point in time."""
 
-    source: RunDirSource
-    """The read position and parser state of each log."""
+    positions: Mapping[str, LogPosition]
+    """How far each log was read, by file name."""
     state: RunState
     notices: Sequence[MonitorNotice]
     pending: Sequence[Event]
     """The events that were read but not applied yet, in order."""
 
 
-class _FileStamp(NamedTuple):
-    """Identifies the content of a log up to its size at one time."""
+class _StoredReplay(NamedTuple):
+    positions: Mapping[str, LogPosition]
+    content: str
+    """The other fields of the `Replay`, still encoded and compressed."""
 
-    inode: int
-    size: int
-    tail: bytes
+    @property
+    def bytes_read(self) -> int:
+        return sum(position.offset for position in self.positions.values())
+
+
+def shared_cache_path(run: RunDir) -> Path:
+    return run.groups / f"replay-{CACHE_FORMAT}.json"
+
+
+def private_cache_path(run: RunDir) -> Path:
+    folder = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "torchft-slurm-kit")
+    return folder / f"{run.name}-{_digest(bytes(run.path.resolve()))}-replay-{CACHE_FORMAT}.json"
 
 
 def save_replay(run: RunDir, replay: Replay) -> None:
-    """Replace the run's cache atomically."""
-    stamps = {path.name: _stamp(path) for path in replay.source.paths}
-    data = io.BytesIO()
-    _Pickler(data, run.path).dump((stamps, replay))
-    run.replay_cache.parent.mkdir(exist_ok=True)
-    encoded = base64.b64encode(zlib.compress(data.getvalue())).decode()
-    write_atomic(run.replay_cache, f"{code_fingerprint()}\n{encoded}\n")
+    """Replace the run's cache atomically, or this user's if the run is another user's or read-only."""
+    content = json.dumps(state_encoding.encode([replay.state, replay.notices, replay.pending]), separators=(",", ":"))
+    stored = {
+        "positions": replay.positions,
+        "digest": _digest_of_inputs(run, replay.positions),
+        "content": base64.b64encode(zlib.compress(content.encode())).decode(),
+    }
+    if run.other_owner or not os.access(run.path, os.W_OK):
+        path = private_cache_path(run)
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        _delete_old_caches(path.parent)
+    else:
+        path = shared_cache_path(run)
+        path.parent.mkdir(exist_ok=True)
+    write_atomic(path, json.dumps(stored) + "\n")
+
+
+def _delete_old_caches(folder: Path) -> None:
+    for path in folder.glob("*-replay-*.json*"):
+        with ignore_errors(FileNotFoundError):  # Another command has just deleted it.
+            if time.time() - path.stat().st_mtime > PRIVATE_CACHE_SECONDS:
+                path.unlink()
 
 
 def load_replay(run: RunDir) -> Replay | None:
-    """Return the cached replay if it is valid and exclusively this user's."""
-    try:
-        with run.replay_cache.open("rb") as file:
-            stat = os.fstat(file.fileno())
-            others_can_write = stat.st_uid != os.geteuid() or stat.st_mode & 0o022
-            if others_can_write:
-                return None
-            if file.readline().strip() != code_fingerprint().encode():
-                return None
-            data = zlib.decompress(base64.b64decode(file.read()))  # This verifies a checksum.
-        stamps, replay = _Unpickler(data, run.path).load()
-        is_same_run = isinstance(replay, Replay) and replay.state.manifest == run.manifest()
-        is_valid = is_same_run and _have_only_grown(run, stamps)
-    except Exception:  # Unpickling can raise any exception, and a full replay gives the same result.
+    """Return the furthest replay that is valid for the run's logs."""
+    caches = filter(None, [_read_cache(run, shared_cache_path(run)), _read_cache(run, private_cache_path(run))])
+    for cache in sorted(caches, key=lambda cache: cache.bytes_read, reverse=True):
+        with ignore_errors(Exception):  # The content can be anything, and a full replay gives the same result.
+            data = json.loads(zlib.decompress(base64.b64decode(cache.content)))  # This verifies a checksum.
+            state, notices, pending = state_encoding.decode(data, run.manifest())
+            if isinstance(state, RunState):
+                return Replay(cache.positions, state, notices, pending)
+    return None
+
+
+def _read_cache(run: RunDir, path: Path) -> _StoredReplay | None:
+    """Return a cache unless it is unreadable, or one of its logs was deleted, truncated, replaced or rotated."""
+    if not exists_in_listing(path):
         return None
-    if not is_valid:
-        return None
-    replay.source.forget_read_times()
-    return Replay(*replay)
+    with ignore_errors(OSError, ValueError, TypeError, KeyError, AttributeError):
+        stored = json.loads(path.read_bytes())
+        positions = {name: LogPosition(*values) for name, values in stored["positions"].items()}
+        logs = {name for name in os.listdir(run.path) if name in positions or unrotated_name(name) in positions}
+        if logs == positions.keys() and stored["digest"] == _digest_of_inputs(run, positions):
+            return _StoredReplay(positions, stored["content"])
+    return None
 
 
-@functools.cache
-def code_fingerprint() -> str:
-    """Hash the replay code, the Python version and the time zone."""
-    root = Path(__file__).parents[2]
-    digest = hashlib.blake2b(f"{sys.version_info[:2]} {time.tzname}".encode(), digest_size=16)
-    for module in CACHED_MODULES:
-        path = root.joinpath(*module.split("."))
-        for source in sorted(path.rglob("*.py")) or [path.with_suffix(".py")]:
-            digest.update(source.read_bytes())
-    return digest.hexdigest()
+def _digest_of_inputs(run: RunDir, positions: Mapping[str, LogPosition]) -> str:
+    """Identify the manifest and the logs up to their positions by content, so that a copy of the run matches too."""
+    parts = [run.manifest_path.read_bytes(), json.dumps(positions).encode()]
+    for name, position in positions.items():
+        length = min(position.offset, TAIL_BYTES)
+        with (run.path / name).open("rb", buffering=0) as file:
+            parts.append(os.pread(file.fileno(), length, position.offset - length))
+    return _digest(b"".join(parts))
 
 
-def _stamp(path: Path, size: int | None = None) -> _FileStamp:
-    """Identify a file's content up to ``size``, by default its current size."""
-    with path.open("rb", buffering=0) as file:
-        stat = os.fstat(file.fileno())
-        if size is None:
-            size = stat.st_size
-        length = min(size, TAIL_BYTES)
-        tail = os.pread(file.fileno(), length, size - length)
-        return _FileStamp(stat.st_ino, size, tail)
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=8).hexdigest()
 
 
-def _have_only_grown(run: RunDir, stamps: Mapping[str, _FileStamp]) -> bool:
-    """Return True if no log was replaced, truncated or rotated. Raises OSError if one was deleted."""
-    rotated = {name for name in os.listdir(run.path) if unrotated_name(name) in stamps} - stamps.keys()
-    return not rotated and all(_stamp(run.path / name, stamp.size) == stamp for name, stamp in stamps.items())
-
-
-class _Pickler(pickle.Pickler):
-    """Stores paths relative to the run directory, which each reader may reach through a different path."""
-
-    def __init__(self, file: io.BytesIO, folder: Path) -> None:
-        super().__init__(file)
-        self._folder = folder
-
-    def persistent_id(self, obj: object) -> str | None:
-        return str(obj.relative_to(self._folder)) if isinstance(obj, Path) else None
-
-    def reducer_override(self, obj: object) -> Any:
-        """Store an enum member by its value. Some Python versions use ``getattr``, which a cache may not call."""
-        return (type(obj), (obj.value,)) if isinstance(obj, enum.Enum) else NotImplemented
-
-
-class _Unpickler(pickle.Unpickler):
-    """Restores only the classes that a replay consists of."""
-
-    def __init__(self, data: bytes, folder: Path) -> None:
-        super().__init__(io.BytesIO(data))
-        self._folder = folder
-
-    def persistent_load(self, pid: str) -> Path:
-        return self._folder / pid
-
-    def find_class(self, module: str, name: str) -> object:
-        if (module, name) in STANDARD_OBJECTS:
-            return super().find_class(module, name)
-        if any(f"{module}.".startswith(f"{allowed}.") for allowed in CACHED_MODULES):
-            found = getattr(sys.modules.get(module), name, None)
-            if isinstance(found, type) and found.__module__ == module:
-                return found
-        raise pickle.UnpicklingError(f"{module}.{name} is not allowed in a replay cache")
+def claim_stale_cache(run: RunDir, max_age: float) -> bool:
+    """Take over the next update of the run's cache if no other process has updated or claimed it for ``max_age``."""
+    with ignore_errors(OSError), shared_cache_path(run).open("ab") as file:  # Opening bypasses NFS's attribute cache.
+        if time.time() - os.fstat(file.fileno()).st_mtime > max_age:
+            os.utime(file.fileno())
+            return True
+    return False

@@ -7,8 +7,9 @@ findings, the screen and the guardian's rules.
 A *live* poll expects another poll, so it never waits for Slurm, and holds back what may still change. A *final* poll,
 such as that of `launcher status`, waits for Slurm and reports everything.
 
-A *notice* is a line for the user about an event. A *replay* is the state after a run's earlier events, which the
-guardian caches so that other watchers need not read all logs again.
+A *notice* is a line for the user about an event. A *replay* is the state after a run's earlier events, which is
+cached so that other watchers need not read all logs again. The guardian updates that cache, or else a launcher does. So
+does any watcher that finds it far behind the logs.
 """
 
 from __future__ import annotations
@@ -25,15 +26,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from launcher.common.absorbed_errors import absorb, log_absorbed
+from launcher.common.errors import KitError
 from launcher.common.events import append_events
 from launcher.common.events.event_types import Event, FinishedEvent
+from launcher.common.logs import logger
 from launcher.run.directory import RunDir
 from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from launcher.tracking.logs.event_stream import LARGE_RUN_GROUPS, EventSource, RunDirSource
 from launcher.tracking.logs.slurm_polling import events_from_status, list_checkpoint_steps, query_cluster_status
 from launcher.tracking.logs.standalone_logs import StandaloneLogSource
-from launcher.tracking.replay_cache import Replay, code_fingerprint, load_replay, save_replay
+from launcher.tracking.replay_cache import Replay, claim_stale_cache, load_replay, save_replay
 from launcher.tracking.state.event_handlers import MonitorNotice, apply_event
 from launcher.tracking.state.event_handlers.standalone_jobs import begins_new_job, is_from_bystander, on_bystander
 from launcher.tracking.state.group_state import GroupState
@@ -55,6 +58,12 @@ REQUEUE_GRACE_SECONDS = 30.0
 SUSPENSION_THRESHOLD_SECONDS = 10.0
 #: Interval at which the guardian updates the replay cache.
 CACHE_INTERVAL_SECONDS = 60.0
+#: The launchers update a cache that is older than this, because the run then has no working guardian.
+STALE_CACHE_SECONDS = 300.0
+#: A new watcher updates the cache if this much of the logs is unread, which takes about half a second to replay.
+CACHE_BACKLOG_BYTES = 16_000_000
+#: From this size on, a message explains the wait.
+NOTED_BACKLOG_BYTES = 1_000_000_000
 #: Only events of at least this age are applied to the cached state, because NFS can delay a log for a minute.
 SETTLE_SECONDS = 120.0
 
@@ -122,7 +131,8 @@ class Watcher:
 
         Args:
             slurm: If None, only the logs are read.
-            use_cache: Continue from the run's cached replay. ``on_event`` then misses the cached events.
+            use_cache: Continue from the run's cached replay, and update it if it is far behind. ``on_event`` then
+                misses the cached events.
             event_log: The file to which `record_event` appends events for later readers.
             may_act: Bypass the cached Slurm status after a failure, because the caller may act on the status.
         """
@@ -130,15 +140,28 @@ class Watcher:
         interval = LOCAL_POLL_INTERVAL_SECONDS if run.is_local else POLL_INTERVAL_SECONDS
         list_steps = partial(list_checkpoint_steps, run)
         poller = StatusPoller(query_status, interval, may_act=may_act, list_checkpoint_steps=list_steps)
-        replay = load_replay(run) if use_cache else None
-        if replay is None:
+        if not use_cache:
             return cls(RunDirSource(run.path), initial_state(run.manifest()), poller, event_log=event_log)
 
-        watcher = cls(replay.source, replay.state, poller, event_log=event_log)
+        watcher, source = cls._from_cache(run, poller, event_log)
+        backlog = source.count_unread_bytes()
+        if backlog > NOTED_BACKLOG_BYTES:
+            logger.warning(f"reading {backlog / 1e9:.1f} GB of the logs of {run.name}; later commands will be faster")
+        if backlog > CACHE_BACKLOG_BYTES:
+            watcher._advance_cache(run, source)
+        return watcher
+
+    @classmethod
+    def _from_cache(
+        cls, run: RunDir, poller: StatusPoller | None = None, event_log: Path | None = None
+    ) -> tuple[Watcher, RunDirSource]:
+        replay = load_replay(run) or Replay({}, initial_state(run.manifest()), (), ())
+        source = RunDirSource(run.path, replay.positions)
+        watcher = cls(source, replay.state, poller, event_log=event_log)
         watcher._cached_notices = replay.notices
         for event in replay.pending:
             watcher._buffer_event(event, time.time())
-        return watcher
+        return watcher, source
 
     @classmethod
     def for_log_files(cls, lighthouse_log: Path | None, replica_logs: Sequence[Path]) -> Watcher:
@@ -193,16 +216,14 @@ class Watcher:
             self._missed_events_at = now
         self._last_alive = now
 
-    def replay_until(self, t: float) -> Replay | None:
-        """Replay the events before ``t``, or return None if a log is unreadable.
-
-        This must be the watcher's only poll, because the result contains only the notices since the previous one.
-        """
-        notices = self._apply_new_events(final=False, until=t)
-        if self.read_errors or not isinstance(self._sources, RunDirSource):
-            return None
+    def _advance_cache(self, run: RunDir, source: RunDirSource) -> None:
+        """Replay the events until `SETTLE_SECONDS` ago, and cache the result. This must precede the first poll."""
+        self._cached_notices = self._apply_new_events(final=False, until=time.time() - SETTLE_SECONDS)
+        if source.read_errors:
+            return
         pending = [entry.event for entry in sorted(self._reorder_buffer)]
-        return Replay(self._sources, self.state, notices, pending)
+        with absorb("update the replay cache", KitError, OSError, TypeError):
+            save_replay(run, Replay(source.positions, self.state, self._cached_notices, pending))
 
     def _apply_new_events(self, *, final: bool, until: float = math.inf) -> list[MonitorNotice]:
         notices = list(self._cached_notices)
@@ -405,18 +426,21 @@ def update_replay_cache(run: RunDir) -> None:
 
     This uses a separate watcher, because the guardian's own state also depends on when it polled.
     """
-    with Watcher.for_run(run) as watcher:
-        if replay := watcher.replay_until(time.time() - SETTLE_SECONDS):
-            save_replay(run, replay)
+    watcher, source = Watcher._from_cache(run)
+    with watcher:
+        watcher._advance_cache(run, source)
 
 
 def maintain_replay_cache(run: RunDir, is_ready: Callable[[], bool], stop: threading.Event) -> None:
-    with absorb("update the replay cache", OSError):
-        code_fingerprint()  # Take it now, because an upgrade may replace the files of the running code.
     while not stop.wait(CACHE_INTERVAL_SECONDS):
         if is_ready():
             with absorb("update the replay cache", Exception):
                 update_replay_cache(run)
+
+
+def maintain_stale_cache(run: RunDir, stop: threading.Event) -> None:
+    """Update the replay cache from a launcher, unless a guardian or another launcher does."""
+    maintain_replay_cache(run, partial(claim_stale_cache, run, STALE_CACHE_SECONDS), stop)
 
 
 def initial_state(manifest: Manifest) -> RunState:

@@ -11,9 +11,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
+from typing import NamedTuple
 
 from launcher.common.events import read_events
 from launcher.common.events.event_types import Event
+from launcher.common.logs import ignore_errors
 from launcher.lighthouse.log_parser import LighthouseLogParser
 from launcher.run.directory import CANCELLED_FILE, FINISHED_FILE
 from launcher.tracking.logs.line_reader import LineReader
@@ -29,6 +31,15 @@ LARGE_RUN_GROUPS = 16
 #: These logs only help to explain a failure.
 TEXT_LOG_INTERVAL_SECONDS = 60.0
 FAILED_TEXT_LOG_INTERVAL_SECONDS = 10.0
+
+
+class LogPosition(NamedTuple):
+    """How far a log was read. The replay cache stores the fields as a list, so their order must not change."""
+
+    offset: int
+    event_count: int
+    latest_time: float
+    """The time for a next line that has none."""
 
 
 class LogFile:
@@ -54,6 +65,26 @@ class LogFile:
         """Seconds by which `parse` has found the log's clock to be ahead, and has corrected it."""
         self._latest_time = 0.0
         self._lines = LineReader(path, is_standalone=is_standalone)
+        self._event_count = 0
+        self._events_to_skip = 0
+        self._initial_offset = 0
+
+    @property
+    def position(self) -> LogPosition:
+        latest_time = self.reader.latest_time if isinstance(self.reader, TextLogParser) else self._latest_time
+        return LogPosition(max(self._lines.offset, self._initial_offset), self._event_count, latest_time)
+
+    def continue_from(self, position: LogPosition) -> None:
+        """Skip what an earlier process has read. Call this before the first read."""
+        self._initial_offset = position.offset
+        self._event_count = position.event_count
+        self._latest_time = position.latest_time
+        if isinstance(self.reader, LighthouseLogParser):  # Its state depends on all earlier lines.
+            self._events_to_skip = position.event_count
+            return
+        self._lines = LineReader(self.path, position.offset)
+        if self.reader is not None:
+            self.reader.latest_time = position.latest_time
 
     def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
         """Yield the new events, and store any error in ``read_errors``.
@@ -63,6 +94,10 @@ class LogFile:
         try:
             for data, is_past in self._lines.read_blocks():
                 for event in self.parse(data, is_past=is_past):
+                    if self._events_to_skip:
+                        self._events_to_skip -= 1
+                        continue
+                    self._event_count += 1
                     self.has_events = True
                     # Version 1.2 wrote events without a time when two processes wrote to the same lighthouse log line.
                     self._latest_time = event.t or self._latest_time
@@ -94,18 +129,9 @@ class EventSource:
         self._logs = list(logs)
 
     @property
-    def paths(self) -> list[Path]:
-        return [log.path for log in self._logs]
-
-    @property
     def expects_new_groups(self) -> bool:
         """Whether a lighthouse's text log shows a restart or a new connection after its latest quorum."""
         return any(isinstance(log.reader, LighthouseLogParser) and log.reader.expects_new_groups for log in self._logs)
-
-    def forget_read_times(self) -> None:
-        """Make every log due. The times of earlier reads came from another machine's clock."""
-        for log in self._logs:
-            log.read_at = -math.inf
 
     def read_new_events(self, *, final: bool, training: Collection[int] | None = None) -> Iterator[Event]:
         """Yield all new events in rough time order. Errors are stored in ``read_errors``.
@@ -151,11 +177,25 @@ class RunDirSource(EventSource):
     Files are found by listing the directory, because a network file system can cache a failed lookup for a minute.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, positions: Mapping[str, LogPosition] | None = None) -> None:
+        """Prepare to read the logs in ``folder``, from any ``positions`` by file name."""
         super().__init__()
         self._folder = folder
+        self._initial_positions = dict(positions or {})
         self._names: set[str] | None = None
         """The previous listing."""
+
+    @property
+    def positions(self) -> dict[str, LogPosition]:
+        return {log.path.name: log.position for log in self._logs}
+
+    def count_unread_bytes(self) -> int:
+        self._discover_files()
+        unread = 0
+        for log in self._logs:
+            with ignore_errors(OSError):  # The next read reports the error.
+                unread += log.path.stat().st_size - log.position.offset
+        return unread
 
     def _discover_files(self) -> None:
         """Update the list of logs, and check the marker files."""
@@ -177,8 +217,11 @@ class RunDirSource(EventSource):
         self._names = names
         for name in sorted(new, key=_log_sort_key):
             log = _make_log_file(self._folder / name)
-            if log is not None:
-                self._logs.append(log)
+            if log is None:
+                continue
+            if position := self._initial_positions.pop(name, None):
+                log.continue_from(position)
+            self._logs.append(log)
 
 
 def _log_sort_key(name: str) -> tuple[int, str, bool]:

@@ -77,12 +77,12 @@ def _read_stream(head: bytes, stream: IO[bytes]) -> Iterator[bytes]:
 class LineReader:
     """Reads the new lines of a growing, rotated or compressed log file, and strips log collectors' prefixes."""
 
-    def __init__(self, path: Path, *, is_standalone: bool = False) -> None:
-        """Prepare to read ``path``. Only a standalone log is checked for reversed and overwritten lines."""
+    def __init__(self, path: Path, offset: int = 0, *, is_standalone: bool = False) -> None:
+        """Prepare to read from ``offset``. Only a standalone log is checked for reversed and overwritten lines."""
         self._path = path
         self._is_standalone = is_standalone
-        self._offset = 0
-        """Byte offset of the first unread line."""
+        self._offset = offset
+        """Byte offset of the first unread line, or the size of a compressed file that was read."""
         self._overlap = b""
         """The bytes before that offset."""
         self._read_size = CHUNK_BYTES
@@ -91,6 +91,10 @@ class LineReader:
         self._is_converted = False
         self._strip_prefixes: PrefixStripper | None = None
         """None until the first read."""
+
+    @property
+    def offset(self) -> int:
+        return self._offset
 
     def read_blocks(self) -> Iterator[tuple[bytes, bool]]:
         """Yield blocks of new lines without prefixes, and whether each is old history."""
@@ -141,7 +145,8 @@ class LineReader:
                 if is_reversed(head):
                     self._is_converted = True
                     yield from _read_stream_reversed(head, content) if is_compressed else read_lines_reversed(file)
-                elif is_compressed:
+                elif is_compressed and not self._offset:
+                    self._offset = os.fstat(file.fileno()).st_size
                     yield from _read_stream(head, content)
             except (EOFError, LZMAError, zlib.error) as error:
                 raise OSError(0, f"decompression failed: {error}") from error

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from launcher.common.events.event_types import Event
@@ -24,23 +24,24 @@ EXTERNAL_PATTERNS = {
     "out_of_memory": r"(?P<text>Detected \d+ oom.kill event.*)",
     "kill_request": r"got kill request: (?P<text>.*)",
 }
-#: Every line that can match a pattern, here or in `trainer_logs`, contains one of these keywords. Searching for them is
-#: much faster than matching each line.
-_KEYWORD_FILTER = re.compile(
-    rb"error: \*\*\* |oom.kill|got kill request|should_commit=|loss: |Training completed|\(attempt \d|exitcode  :|"
-    rb"Error|Exception|Interrupt|Fatal |Segm|Watchdog caught|reconfiguring for"
-    rb"|Manager listening|Starting job: |torchtitan version: "
-)
+#: Every line that matches one of those patterns contains one of these keywords.
+EXTERNAL_KEYWORDS = (b"error: *** ", b"kill event", b"got kill request")
 
 
 class TextLogParser:
     """Extracts events from one replica group's text log with regular expressions."""
 
-    def __init__(self, replica: int | None, patterns: Mapping[str, str]) -> None:
-        """Prepare to parse the log of group ``replica``, with regular expressions by event kind."""
+    def __init__(
+        self, replica: int | None, patterns: Mapping[str, str], keywords: Sequence[bytes] = EXTERNAL_KEYWORDS
+    ) -> None:
+        """Prepare to parse the log of group ``replica``, with regular expressions by event kind.
+
+        Only the lines with one of the ``keywords`` are matched, because searching for those is much faster.
+        """
         self._replica = replica
         self._patterns = {kind: re.compile(regex) for kind, regex in patterns.items()}
-        self._latest_time = 0.0
+        self._keywords = keywords
+        self.latest_time = 0.0
         """Time of the latest line that has a timestamp."""
 
     def read(self, block: bytes) -> Iterator[Event]:
@@ -50,21 +51,23 @@ class TextLogParser:
     def read_lines(self, block: bytes, default_time: float = 0.0) -> Iterator[tuple[str, Event]]:
         """Yield each event with its line. Until the log has a timestamp, events need ``default_time``."""
         # Lines before the log's first timestamp are given that timestamp.
-        self._latest_time = self._latest_time or time_in(block.decode(errors="replace")) or 0.0
+        self.latest_time = self.latest_time or time_in(block.decode(errors="replace")) or 0.0
 
-        scanned = 0  # `_latest_time` accounts for the lines before this offset.
+        scanned = 0  # `latest_time` accounts for the lines before this offset.
         end = 0
-        while match := _KEYWORD_FILTER.search(block, end):
+        present = [re.escape(keyword) for keyword in self._keywords if keyword in block]
+        keyword_filter = re.compile(b"|".join(present))
+        while present and (match := keyword_filter.search(block, end)):
             start = block.rfind(b"\n", 0, match.start()) + 1
             end = block.find(b"\n", match.end())
-            self._latest_time = self._time_before(block, scanned, start)
+            self.latest_time = self._time_before(block, scanned, start)
             scanned = start
 
             line = block[start : min(end, start + MAX_LINE_BYTES)].decode(errors="replace").strip()
-            event = self._parse_line(line, time_in(line[:TIMESTAMP_SEARCH_BYTES]) or self._latest_time or default_time)
+            event = self._parse_line(line, time_in(line[:TIMESTAMP_SEARCH_BYTES]) or self.latest_time or default_time)
             if event is not None and event.t:
                 yield line, event
-        self._latest_time = self._time_before(block, scanned, len(block))
+        self.latest_time = self._time_before(block, scanned, len(block))
 
     def _time_before(self, block: bytes, scanned: int, end: int) -> float:
         """Return the last timestamp between two offsets, or else the latest known time."""
@@ -73,7 +76,7 @@ class TextLogParser:
             if t := time_in(block[start : min(end, start + TIMESTAMP_SEARCH_BYTES)].decode(errors="replace")):
                 return t
             end = start
-        return self._latest_time
+        return self.latest_time
 
     def _parse_line(self, line: str, stamp: float) -> Event | None:
         for kind, regex in self._patterns.items():
@@ -84,8 +87,8 @@ class TextLogParser:
             captures = {name: text for name, text in match.groupdict().items() if text}
             t = time_in(captures.pop("time", ""), zone=system_timezone()) or stamp
             # A whole-second timestamp must not sort before an earlier line from the same second.
-            if t == int(self._latest_time):
-                t = self._latest_time
+            if t == int(self.latest_time):
+                t = self.latest_time
             fields = {name: _convert_field(name, text) for name, text in captures.items()}
             return Event(t=t, kind=kind, replica=self._replica, fields=fields)
         return None

@@ -21,7 +21,7 @@ from launcher.common.events.event_types import (
     ValidationEvent,
 )
 from launcher.lighthouse.group_numbers import parse_group_number
-from launcher.tracking.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser
+from launcher.tracking.logs.text_logs import EXTERNAL_KEYWORDS, EXTERNAL_PATTERNS, TextLogParser
 
 _MANAGER = r"\[(?P<replica_id>[^\s\[\]]+)/(?P<rank>\d{1,6}) - step (?P<step>\d{1,15})\] "
 #: All but the last stage of a pipeline log a negative placeholder, which is not captured.
@@ -44,6 +44,13 @@ TRAINER_PATTERNS = {
     r"(?P<text>[A-Za-z_][\w.]*(?:Error|Exception|Interrupt)(?:: .*)?|Fatal Python error: .*|Segmentation fault.*|"
     r"Watchdog caught collective operation timeout.*)$",
 }
+#: Every line that matches one of those patterns contains one of these keywords.
+TRAINER_KEYWORDS = (
+    *EXTERNAL_KEYWORDS,
+    *(b"should_commit=", b"loss: ", b"reconfiguring for"),
+    *(b"Manager listening", b"Starting job: ", b"torchtitan version: ", b"Training completed", b"(attempt "),
+    *(b"exitcode  :", b"Error", b"Exception", b"Interrupt", b"Fatal ", b"Segm", b"Watchdog caught"),
+)
 #: torchtitan's validation lines do not name their dataset.
 VALIDATION_DATASET = "held-out data"
 #: A line's label, after the timestamp that `PrefixStripper` prepends. Ray and SkyPilot put theirs in parentheses.
@@ -101,7 +108,7 @@ class TrainerLogParser:
         """The writer of the latest manager line, to which a line with an unknown label belongs."""
         self._number = number
         self._by_label: dict[str, Instance] = {}
-        self._parser = TextLogParser(None, TRAINER_PATTERNS)
+        self._parser = TextLogParser(None, TRAINER_PATTERNS, TRAINER_KEYWORDS)
 
     def read(self, block: bytes, modified_at: float) -> list[tuple[Instance, Event]]:
         """Return the events in a block of lines with their writers, whose IDs may come from later in the block."""

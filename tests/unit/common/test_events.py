@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.events import Event, append_events, as_line, parse_event, read_events
+from launcher.common.events import Event, append_events, as_line, parse_event, read_events, search_events
 
 
 def test_events_round_trip_through_event_file(hostile_dir: Path) -> None:
@@ -88,3 +88,11 @@ def test_read_events_downsamples_old_commits_but_keeps_those_around_a_failed_com
     steps = [event.get("step") for event in events if event.kind == "commit"]
     assert steps == [0, 1, 2, 22, 42, 47, 48, 49, 50, 50, 51, 52, 72, 92, 97, 98, 99]
     assert sum(event.kind == "metrics" for event in events) == 100
+
+
+def test_search_finds_each_event_once_across_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr("launcher.common.events._SEARCH_BLOCK_BYTES", 50)
+    lines = [f'{{"t":{t},"kind":"{"start" if t % 3 else "commit"}","host":"start"}}' for t in range(1, 21)]
+    (tmp_path / "log").write_text("\n".join(['{"t":0,"kind":"start', *lines]))
+    assert [event.t for event in search_events(tmp_path / "log", b"start")] == [*range(1, 21)]
+    assert [event.t for event in search_events(tmp_path / "log", b"commit")] == [*range(3, 21, 3)]

@@ -59,6 +59,7 @@ from launcher.run.directory import RunDir
 from launcher.run.manifest import Manifest
 from launcher.slurm.commands import Slurm
 from launcher.task import run_attempts
+from launcher.tracking.replay_cache import load_replay
 from launcher.tracking.watcher import Watcher
 from tests.support.events import slurm_nodes
 from tests.support.fake_commands import FakeRun
@@ -177,6 +178,19 @@ def test_crashed_ranks_are_restarted_in_place(run_launcher: Callable[..., int], 
     assert [launch["attempt"] for launch in group_events(run, "launch")] == [1, 2]
     assert run_launcher() == 0, "nothing is left to train"
     assert group_events(run)[-1]["attempt"] == 2, "otherwise the monitor attributes the event to a stale attempt"
+
+
+def test_launcher_updates_the_replay_cache_without_a_guardian(run_launcher, run, monkeypatch):
+    monkeypatch.setattr("launcher.task.CACHE_IMPORT_DELAY_SECONDS", 0)
+    monkeypatch.setattr("launcher.tracking.watcher.CACHE_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("launcher.tracking.watcher.STALE_CACHE_SECONDS", 0.05)
+    deadline = time.monotonic() + 30
+
+    def trains_until_cached(ranks):
+        return [] if load_replay(run) or time.monotonic() > deadline else None
+
+    assert run_launcher(trains_until_cached) == 0
+    assert run.events(1).name in load_replay(run).positions
 
 
 LOST_CONNECTION = Failure(reason="lost a connection", node="w2")

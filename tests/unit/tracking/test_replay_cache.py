@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gzip
+import json
 import os
 import random
 import shutil
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -14,11 +17,29 @@ import pytest
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.run.directory import RunDir
-from launcher.tracking import replay_cache
-from launcher.tracking.replay_cache import load_replay, save_replay
-from launcher.tracking.watcher import SETTLE_SECONDS, Watcher, update_replay_cache
+from launcher.tracking import watcher as watcher_module
+from launcher.tracking.replay_cache import (
+    PRIVATE_CACHE_SECONDS,
+    claim_stale_cache,
+    load_replay,
+    private_cache_path,
+    shared_cache_path,
+)
+from launcher.tracking.watcher import (
+    SETTLE_SECONDS,
+    STALE_CACHE_SECONDS,
+    Watcher,
+    load_run_state,
+    update_replay_cache,
+)
+from tests.support.paths import REPOSITORY
 from tests.support.recorded_logs import timestamped_lines
 from tests.support.runs import MANIFEST
+
+
+@pytest.fixture(autouse=True)
+def _private_folder(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "private"))
 
 
 def read_run(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
@@ -64,16 +85,24 @@ def test_watcher_does_not_reapply_events_covered_by_replay_cache(recorded_run: R
 
 
 def flip_cache_bit(run: RunDir) -> None:
-    data = bytearray(run.replay_cache.read_bytes())
+    data = bytearray(shared_cache_path(run).read_bytes())
     data[len(data) // 2] ^= 1
-    run.replay_cache.write_bytes(data)
+    shared_cache_path(run).write_bytes(data)
+
+
+def shift_position(run: RunDir) -> None:
+    stored = json.loads(shared_cache_path(run).read_text())
+    stored["positions"]["lighthouse.log"][1] -= 1
+    shared_cache_path(run).write_text(json.dumps(stored))
 
 
 CACHE_INVALIDATIONS: dict[str, Callable[[RunDir], object]] = {
-    "missing": lambda run: run.replay_cache.unlink(),
-    "truncated": lambda run: os.truncate(run.replay_cache, 200),
+    "missing": lambda run: shared_cache_path(run).unlink(),
+    "truncated": lambda run: os.truncate(shared_cache_path(run), 200),
     "corrupt": flip_cache_bit,
-    "writable by others": lambda run: run.replay_cache.chmod(0o666),
+    "only claimed": lambda run: os.truncate(shared_cache_path(run), 0),
+    "other JSON": lambda run: shared_cache_path(run).write_text("[1]"),
+    "position changed": shift_position,
     "log deleted": lambda run: run.events(1).unlink(),
     "log truncated": lambda run: os.truncate(run.events(1), 3000),
     "log rewritten": lambda run: run.events(1).write_bytes(run.events(0).read_bytes()),
@@ -83,34 +112,98 @@ CACHE_INVALIDATIONS: dict[str, Callable[[RunDir], object]] = {
 
 
 @pytest.mark.parametrize("invalidation", CACHE_INVALIDATIONS)
-def test_missing_corrupt_stale_or_world_writable_replay_cache_is_ignored(
-    recorded_run: RunDir, invalidation: str
-) -> None:
+def test_missing_corrupt_or_stale_replay_cache_is_ignored(recorded_run: RunDir, invalidation: str) -> None:
     update_replay_cache(recorded_run)
     CACHE_INVALIDATIONS[invalidation](recorded_run)
     assert load_replay(recorded_run) is None
     assert read_run(recorded_run) == read_run(recorded_run, use_cache=False)
 
 
-def test_replay_cache_from_different_code_version_is_ignored(
-    recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    update_replay_cache(recorded_run)
-    monkeypatch.setattr(replay_cache, "code_fingerprint", lambda: "another version")
+def test_released_replay_cache_gives_same_result_as_a_full_replay(recorded_run, monkeypatch):
+    """The sample stands for the caches of users' runs, so a release must not replace it.
+
+    If this fails, derive the new figure from the stored fields, or else increase CACHE_FORMAT.
+    """
+    cache = shared_cache_path(recorded_run)
+    sample = REPOSITORY / "tests" / "formats" / cache.name
+    if os.environ.get("REWRITE_GOLDEN") == "1" and not sample.exists():
+        recovered_at = load_run_state(recorded_run).incidents[0].recovered_at
+        with monkeypatch.context() as patch:
+            patch.setattr("time.time", lambda: recovered_at + 1 + SETTLE_SECONDS)
+            update_replay_cache(recorded_run)
+        shutil.copy(cache, sample)
+
+    cache.parent.mkdir(exist_ok=True)
+    shutil.copy(sample, cache)
+    assert load_replay(recorded_run).state.incidents
+    assert read_run(recorded_run) == read_run(recorded_run, use_cache=False)
+
+
+def test_only_a_large_backlog_makes_a_reader_update_the_cache(recorded_run, monkeypatch):
+    expected = read_run(recorded_run)
     assert load_replay(recorded_run) is None
 
+    monkeypatch.setattr(watcher_module, "CACHE_BACKLOG_BYTES", 1000)
+    assert read_run(recorded_run) == expected
+    written = shared_cache_path(recorded_run).stat().st_ino
+    assert read_run(recorded_run) == expected
+    assert shared_cache_path(recorded_run).stat().st_ino == written
+    assert not private_cache_path(recorded_run).parent.exists()
 
-def test_replay_cache_containing_object_of_disallowed_class_is_ignored(recorded_run: RunDir) -> None:
+
+def test_reader_works_if_it_cannot_save_the_cache(recorded_run, monkeypatch):
+    expected = read_run(recorded_run)
+    shared_cache_path(recorded_run).mkdir(parents=True)
+    monkeypatch.setattr(watcher_module, "CACHE_BACKLOG_BYTES", 1000)
+    assert read_run(recorded_run) == expected
+
+
+def test_teammate_uses_the_owners_cache_in_any_time_zone(recorded_run, monkeypatch):
     update_replay_cache(recorded_run)
-    replay = load_replay(recorded_run)
-    assert replay is not None
-    save_replay(recorded_run, replay._replace(notices=[random.Random(0)]))  # type: ignore[list-item]
-    assert load_replay(recorded_run) is None
+    monkeypatch.setattr(RunDir, "other_owner", "alice")
+    monkeypatch.setattr(os, "geteuid", lambda: 4321)
+    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    time.tzset()
+    assert load_replay(recorded_run).state.step == 119
 
 
-def test_replay_cache_stays_valid_after_run_directory_moves(recorded_run: RunDir, tmp_path: Path) -> None:
+def test_teammate_saves_a_private_cache_and_deletes_old_ones(recorded_run, monkeypatch):
+    monkeypatch.setattr(RunDir, "other_owner", "alice")
+    folder = private_cache_path(recorded_run).parent
+    folder.mkdir(parents=True)
+    for name, age in ("tft-1-a-replay-1.json", 1.1), ("tft-2-b-replay-1.json", 0.9), ("notes.json", 1.1):
+        (folder / name).touch()
+        os.utime(folder / name, (0, time.time() - age * PRIVATE_CACHE_SECONDS))
+    before = sorted(recorded_run.path.rglob("*"))
+
+    update_replay_cache(recorded_run)
+
+    assert load_replay(recorded_run) is not None
+    assert sorted(recorded_run.path.rglob("*")) == before
+    assert set(os.listdir(folder)) == {private_cache_path(recorded_run).name, "tft-2-b-replay-1.json", "notes.json"}
+
+
+def test_one_launcher_claims_a_cache_that_no_guardian_updates(recorded_run):
+    update_replay_cache(recorded_run)
+    assert not claim_stale_cache(recorded_run, STALE_CACHE_SECONDS)
+
+    os.utime(shared_cache_path(recorded_run), (0, time.time() - STALE_CACHE_SECONDS - 1))
+    assert [claim_stale_cache(recorded_run, STALE_CACHE_SECONDS) for _ in range(2)] == [True, False]
+    assert load_replay(recorded_run) is not None
+
+
+def test_compressed_log_is_not_applied_twice(recorded_run):
+    events = recorded_run.events(1)
+    Path(f"{events}.1.gz").write_bytes(gzip.compress(events.read_bytes()))
+    events.write_text("")
+    update_replay_cache(recorded_run)
+    assert load_replay(recorded_run) is not None
+    assert read_run(recorded_run) == read_run(recorded_run, use_cache=False)
+
+
+def test_replay_cache_stays_valid_in_a_copy_of_the_run(recorded_run: RunDir, tmp_path: Path) -> None:
     expected = read_run(recorded_run)
     update_replay_cache(recorded_run)
-    moved = RunDir(recorded_run.path.rename(tmp_path / "moved"))
+    moved = RunDir(shutil.copytree(recorded_run.path, tmp_path / "moved"))
     assert load_replay(moved) is not None
     assert read_run(moved) == expected

@@ -10,7 +10,7 @@ import pytest
 from launcher.common.events import Event
 from launcher.common.protocol.exit_causes import Cause
 from launcher.tracking.logs.text_logs import TextLogParser
-from launcher.tracking.logs.trainer_logs import TRAINER_PATTERNS
+from launcher.tracking.logs.trainer_logs import TRAINER_KEYWORDS, TRAINER_PATTERNS
 from launcher.tracking.state.incidents import evidence_from_event
 
 STAMP = "[titan] 2026-11-20 14:31:46,890 - torchft.manager - INFO - "
@@ -72,7 +72,7 @@ LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
 
 
 def parse_log(text: str) -> list[Event]:
-    return list(TextLogParser(3, TRAINER_PATTERNS).read(text.encode()))
+    return list(TextLogParser(3, TRAINER_PATTERNS, TRAINER_KEYWORDS).read(text.encode()))
 
 
 def test_slurm_daemon_timestamp_is_parsed_independently_of_tz_variable(monkeypatch: pytest.MonkeyPatch) -> None:
