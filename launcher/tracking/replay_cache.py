@@ -92,14 +92,23 @@ def _delete_old_caches(folder: Path) -> None:
 
 def load_replay(run: RunDir) -> Replay | None:
     """Return the furthest replay that is valid for the run's logs."""
-    caches = filter(None, [_read_cache(run, shared_cache_path(run)), _read_cache(run, private_cache_path(run))])
-    for cache in sorted(caches, key=lambda cache: cache.bytes_read, reverse=True):
+    for cache in sorted(_read_caches(run), key=lambda cache: cache.bytes_read, reverse=True):
         with ignore_errors(Exception):  # The content can be anything, and a full replay gives the same result.
             data = json.loads(zlib.decompress(base64.b64decode(cache.content)))  # This verifies a checksum.
             state, notices, pending = state_encoding.decode(data, run.manifest())
             if isinstance(state, RunState):
                 return Replay(cache.positions, state, notices, pending)
     return None
+
+
+def has_only_unusable_caches(run: RunDir) -> bool:
+    """Return True if the run's history is cached only in another format, or for other logs."""
+    return any(run.groups.glob("replay*")) and not _read_caches(run)
+
+
+def _read_caches(run: RunDir) -> list[_StoredReplay]:
+    caches = [_read_cache(run, shared_cache_path(run)), _read_cache(run, private_cache_path(run))]
+    return [cache for cache in caches if cache is not None]
 
 
 def _read_cache(run: RunDir, path: Path) -> _StoredReplay | None:

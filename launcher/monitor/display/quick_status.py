@@ -7,7 +7,6 @@ import time
 from collections.abc import Sequence
 
 from launcher.common.errors import QueryError
-from launcher.common.files import exists_in_listing
 from launcher.common.formatting import format_duration, format_iso_time, printable
 from launcher.common.logs import ignore_errors
 from launcher.common.system import Echo
@@ -19,7 +18,7 @@ from launcher.monitor.display.screen import PLAIN_TEXT_WIDTH, render_plain_text
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from launcher.tracking.published_status import PublishedStatus, PublishedTask, count_log_bytes, read_current_status
-from launcher.tracking.replay_cache import load_replay
+from launcher.tracking.replay_cache import has_only_unusable_caches
 from launcher.tracking.state.group_state import GroupState
 from launcher.tracking.state.snapshot import Snapshot
 
@@ -47,12 +46,11 @@ def publish_status(run: RunDir, snapshot: Snapshot) -> None:
 
 
 def find_quick_status(run: RunDir, slurm: Slurm) -> PublishedStatus | None:
-    """Return the guardian's current status if this process cannot use the replay cache."""
+    """Return the guardian's current status for another user's run, or for one without a usable replay cache."""
     published = read_current_status(run)
     if published is None:
         return None
-    is_cache_unusable = run.other_owner or (exists_in_listing(run.replay_cache) and load_replay(run) is None)
-    if not is_cache_unusable:
+    if not (run.other_owner or has_only_unusable_caches(run)):
         return None
     with ignore_errors(QueryError):  # The tasks may just have exited, or a user may have requeued them.
         if any(job.is_active for job in slurm.tasks(run)) == published.is_final:

@@ -1,6 +1,6 @@
 """The curves and group activities of a whole run, which its report draws.
 
-They are part of the run's state, so that the guardian's replay cache spares the report from reading all logs again.
+They are part of the run's state, so that the replay cache spares the report from reading all logs again.
 """
 
 from __future__ import annotations
