@@ -10,6 +10,8 @@ from launcher.config.ignored_fields import fields_set_by
 
 #: The only field for which torchtitan uses the first flag instead of the last.
 CONFIG_MODULE_FIELD = "job.custom_config_module"
+#: The two ways to give a run's length. The last flag for either one applies.
+LENGTH_FIELDS = STEPS_FIELD, TOKENS_FIELD = "training.steps", "training.tokens"
 _NEGATION = re.compile(r"\.no_(?=\w+$)")
 
 
@@ -24,10 +26,11 @@ def split_flags(flags: Sequence[str]) -> list[tuple[str, list[str]]]:
 
 
 def flags_by_field(flags: Sequence[str]) -> dict[str, list[str]]:
-    """Map each field to its effective flag, followed by any separate values."""
+    """Map each field to its effective flag, followed by any separate values, in the order of those flags."""
     by_field: dict[str, list[str]] = {}
     for name, arguments in split_flags(flags):
         if name != CONFIG_MODULE_FIELD or name not in by_field:
+            by_field.pop(name, None)
             by_field[name] = arguments
     return by_field
 

@@ -11,6 +11,7 @@ from launcher.common.secret_values import SecretHider
 from launcher.common.system import Echo
 from launcher.config import flag_lists, titan_config
 from launcher.config.extra_fields import RESUME_FIELDS, with_datasets_as_strings
+from launcher.config.flag_lists import LENGTH_FIELDS, STEPS_FIELD, TOKENS_FIELD
 from launcher.config.ignored_fields import SEMI_SYNC_FIELDS, fields_set_by
 from launcher.config.settings import Settings
 from launcher.preflight import defaults
@@ -46,6 +47,8 @@ def select_inherited_flags(run: SavedRun, old_config: Path | None, settings: Set
     dropped |= _edited_fields(run, in_file)
     if is_config_given:
         overridden = (run.flags.keys() & in_file.keys()) - dropped - flag_lists.flags_by_field(settings.flags).keys()
+        if base.training.tokens:  # The steps are derived again.
+            overridden.discard(STEPS_FIELD)
         for name in sorted(overridden):
             if (value := attrgetter(name)(base)) != in_file[name]:
                 value, other = SecretHider([read_secrets(run.files)]).value(name, (value, in_file[name]))
@@ -66,6 +69,8 @@ def _edited_fields(run: SavedRun, in_file: Mapping[str, Any]) -> set[str]:
     """Return the fields whose old flags give way to an edit of the config file."""
     edited = {name for name, value in in_file.items() if value != run.file_values.get(name)}
     edited |= {f"{name}_path" for name in edited if name.endswith(".dataset")}
+    if edited.intersection(LENGTH_FIELDS):
+        edited.update(LENGTH_FIELDS)
     batch_size = "training.global_batch_size"
     if batch_size not in in_file and run.value(batch_size) == str(run.file_values.get(batch_size)):
         edited.add(batch_size)  # An earlier resume pinned the value that the file had then.
@@ -90,6 +95,11 @@ def split_around_presets(
             repeated.append(name)
         elif name in kept and value != flag_lists.flag_value(kept[name]):
             changed.append(name)
+
+    if flag_lists.flags_by_field(user_flags).keys() & LENGTH_FIELDS:
+        repeated = [name for name in repeated if name not in LENGTH_FIELDS]
+    elif run.value(TOKENS_FIELD):  # The budget has overridden the preset's steps.
+        repeated = [TOKENS_FIELD if name == STEPS_FIELD else name for name in repeated]
 
     # The next resume must recognize the profile too, so a field's first flag stays. The later ones would accumulate.
     first_flags = [word for name, flags in overridden.items() if name not in changed for word in flags[0]]

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 from launcher.checkpoints import hf_model, on_disk
-from launcher.common.errors import UsageError
+from launcher.common.errors import KitError, UsageError
 from launcher.common.system import Echo
 from launcher.config import titan_config
+from launcher.config.extra_fields import ModelSizes
+from launcher.config.flag_lists import flags_by_field, flatten_fields
 from launcher.config.ignored_fields import fields_set_by
 from launcher.config.settings import Settings
 from launcher.data.mix import parse_mix
 from launcher.data.tokens import TOKENIZER_FILE, find_tokenizer, is_same_tokenizer
 from launcher.preflight import defaults
+from launcher.preflight.batch_size import is_resume
+from launcher.preflight.saved_run import find_saving_run
 from launcher.run.directory import RunDir
 
 
@@ -45,7 +51,7 @@ def fit_to_initial_weights(settings: Settings, echo: Echo) -> Settings:
         return settings
     folder = Path(config.checkpoint.initial_load_path)
 
-    flags = []
+    flags = _size_flags(settings, folder) if config.model.name == "llama3" and not is_resume(config) else []
     if config.model.sizes.tied_embeddings and _has_untied_head(folder):
         echo(f"the output layer in {folder} differs from the embeddings, so tied_embeddings is turned off")
         flags.append("--model.sizes.no_tied_embeddings")
@@ -58,6 +64,25 @@ def fit_to_initial_weights(settings: Settings, echo: Echo) -> Settings:
 def module_flags(settings: Settings) -> list[str]:
     """Return the flags without which a LocalSGD or DiLoCo config does not parse."""
     return list(defaults.default_flags(settings.flags, titan_config.load_toml(settings.config)))
+
+
+def _size_flags(settings: Settings, folder: Path) -> list[str]:
+    """Return flags for the sizes that the user has not set, so that the run does not read them from ``folder`` again."""
+    explicit = {*flatten_fields(titan_config.load_toml(settings.config)), *flags_by_field(settings.flags)}
+    sizes = {name: value for name, value in _read_sizes(folder).items() if f"model.sizes.{name}" not in explicit}
+    is_tied = sizes.pop("tied_embeddings", False) and not _has_untied_head(folder)
+    flags = [f"--model.sizes.{name}={value}" for name, value in sizes.items() if value is not None]
+    return [*flags, "--model.sizes.tied_embeddings"] if is_tied else flags
+
+
+def _read_sizes(folder: Path) -> hf_model.Sizes:
+    """Return the sizes in a model's ``config.json``, or those of the run that saved a checkpoint."""
+    with contextlib.suppress(ValueError, KitError):  # Reported by the preflight checks.
+        if hf_model.has_safetensors(folder):
+            return hf_model.sizes_from_hf_config(hf_model.read_config(folder))
+        if run := find_saving_run(folder):
+            return {each.name: run.value(f"model.sizes.{each.name}") for each in fields(ModelSizes)}
+    return {}
 
 
 def _has_untied_head(folder: Path) -> bool:

@@ -23,6 +23,7 @@ class Topic(enum.Enum):
     START = "start"
     RESOURCES = "resources"
     BATCH = "batch"
+    LENGTH = "length"
     DATA = "data"
     MEMORY = "memory"
     DURATION = "duration"
@@ -39,7 +40,9 @@ class SummaryLine(NamedTuple):
 
 
 def describe_model(config: JobConfig, settings: Settings, parameters: int) -> str:
-    name = config.model.name if is_recipe_name(config.model.name) else f"{config.model.name} {config.model.flavor}"
+    model = config.model
+    is_resized = model.sizes.dim or model.sizes.hidden_dim or model.sizes.n_layers
+    name = model.name if is_resized or is_recipe_name(model.name) else f"{model.name} {model.flavor}"
     size = f", {parameters:,} parameters" if parameters else ""
     return f"{name}{size} ({settings.config})"
 
@@ -49,6 +52,8 @@ def describe_resources(settings: Settings, method: str) -> str:
     ranks = settings.local_world_size * nodes
     unit = "GPU" if settings.device == "cuda" else "CPU rank"
     size = f"{ranks} {unit}{'s' * (ranks > 1)}" + (f" on {nodes} nodes" if nodes > 1 else "")
+    if not groups:
+        return f"one job with {size}, without replica groups"
     count = f"{groups} to {settings.up_to}" if settings.up_to else str(groups)
     return f"{count} replica {'group' if count == '1' else 'groups, each'} with {size}; method {method}"
 

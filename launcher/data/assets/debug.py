@@ -36,11 +36,19 @@ def build_debug_corpus(outputs: Path) -> Path:
     validation.mkdir(parents=True, exist_ok=True)
     copy_tokenizer(training / "tokenizer", validation)
 
-    for folder, documents in ((training, corpus[VALIDATION_DOCUMENTS:]), (validation, corpus[:VALIDATION_DOCUMENTS])):
+    trained = corpus[VALIDATION_DOCUMENTS:]
+    held_out = _without_shared_lines(corpus[:VALIDATION_DOCUMENTS], trained)
+    for folder, documents in ((training, trained), (validation, held_out)):
         file = TokenFileWriter(folder / "python", encoder)
         file.write((text, True) for text in documents)
         file.close()
     return training
+
+
+def _without_shared_lines(documents: list[str], others: list[str]) -> list[str]:
+    """Remove the lines that also occur in ``others``, because the standard library repeats some of its code."""
+    shared = {line.strip() for text in others for line in text.splitlines()} - {""}
+    return ["\n".join(line for line in text.splitlines() if line.strip() not in shared) for text in documents]
 
 
 def stdlib_documents() -> list[str]:

@@ -32,6 +32,13 @@ MAX_DOCUMENT_TOKENS = (1 << 31) - 1
 UINT16_VOCAB_LIMIT = 65_500
 
 
+def _advise_on_missing_tokenizer(folder: Path) -> str:
+    model = parse_hub_repo_id(folder) or "meta-llama/Llama-3.1-8B"
+    download = f"run `{LAUNCHER} assets --model {model}` first, and set --tokenizer to its folder"
+    others = [f"`--tokenizer {path.parent}`" for path in sorted(folder.parent.glob("*/tokenizer.json"))]
+    return f"add {' or '.join(others[:3])}. For {model}, {download}" if others else download
+
+
 class DocumentEncoder:
     """Tokenizes training documents and adds the BOS and EOS tokens around each one."""
 
@@ -48,10 +55,7 @@ class DocumentEncoder:
         path = folder / "tokenizer.json"
         if not path.is_file():
             files = [file.name for file in folder.glob("*")]
-            model = parse_hub_repo_id(folder) or "meta-llama/Llama-3.1-8B"
-            hint = tokenizer_conversion_hint(files, folder, folder) or (
-                f"run `{LAUNCHER} assets --model {model}` first, and set --tokenizer to its folder"
-            )
+            hint = tokenizer_conversion_hint(files, folder, folder) or _advise_on_missing_tokenizer(folder)
             raise UsageError(f"{path} does not exist: {hint}")
         file_types.check_supported(path)
         try:

@@ -1,0 +1,87 @@
+"""Turn a token budget, ``training.tokens``, into ``training.steps`` once the batch size is known.
+
+The run's manifest stores both as flags, so the trainer reads only the steps, and a resume converts the budget again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from launcher.checkpoints import on_disk
+from launcher.common.errors import UsageError
+from launcher.config.config_type import JobConfig
+from launcher.config.flag_lists import LENGTH_FIELDS, STEPS_FIELD, TOKENS_FIELD, flags_by_field, flatten_fields
+from launcher.data.batches import step_batch_sizes
+from launcher.preflight.batch_size import is_resume
+from launcher.preflight.saved_run import find_resumed_or_replayed_run
+from launcher.run.training_plan import SEMI_SYNC
+
+MULTIPLIERS = {"": 1, "K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
+BUDGET_PATTERN = re.compile(r"(?P<number>\d[\d_]*(\.\d+)?(E\+?\d\d?)?)(?P<unit>[KMBT]?)")
+
+
+def overridden_budget_flags(config_file: Path, file: Mapping[str, Any], flags: Sequence[str]) -> list[str]:
+    """Return the flag that removes a token budget if a later flag sets the steps."""
+    in_file = [name for name in LENGTH_FIELDS if flatten_fields(file).get(name)]
+    if len(in_file) > 1:
+        raise UsageError(f"{config_file} sets both {STEPS_FIELD} and {TOKENS_FIELD}: remove one of them")
+    lengths = [*in_file, *(name for name in flags_by_field(flags) if name in LENGTH_FIELDS)]
+    is_overridden = TOKENS_FIELD in lengths and lengths[-1] == STEPS_FIELD
+    return [f"--{TOKENS_FIELD}="] if is_overridden else []
+
+
+def budget_flags(config: JobConfig, method: str, ranks: int) -> list[str]:
+    """Return the flags for the fewest steps that reach the budget, which includes the tokens of a resumed run."""
+    if config.training.tokens == "":
+        return []
+    budget = parse_budget(config.training.tokens)
+    try:
+        tokens_per_step = step_batch_sizes(config, ranks)[1] * config.training.seq_len
+    except (ValueError, ZeroDivisionError):  # A later check reports the batch size.
+        return []
+
+    step, trained = _resumed_progress(config, tokens_per_step)
+    if trained >= budget:
+        raise UsageError(
+            f"nothing is left to train: {config.checkpoint.initial_load_path} has trained on {trained:,} tokens, and "
+            f"{TOKENS_FIELD} ({budget:,}) is the total including those. For {budget:,} more tokens, add "
+            f"`--{TOKENS_FIELD} {trained + budget}`"
+        )
+    steps = step + _divide_rounding_up(budget - trained, tokens_per_step)
+    if method in SEMI_SYNC:  # These methods must end with a sync.
+        interval = config.fault_tolerance.sync_steps
+        steps = interval * _divide_rounding_up(steps, interval)
+    return [f"--{STEPS_FIELD}={steps}", f"--{TOKENS_FIELD}={config.training.tokens}"]
+
+
+def parse_budget(value: object) -> int:
+    match = BUDGET_PATTERN.fullmatch(str(value).upper())
+    budget = int(Decimal(match["number"]) * MULTIPLIERS[match["unit"]]) if match else 0
+    if budget < 1:
+        raise UsageError(f"{TOKENS_FIELD} must be a positive number such as 500M, 10B, 1.5T or 2e9, not {value!r}")
+    return budget
+
+
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // max(1, divisor))  # A later check reports a divisor below 1.
+
+
+def _resumed_progress(config: JobConfig, tokens_per_step: int) -> tuple[int, int]:
+    """Return the steps and tokens that the resumed checkpoint has trained. Without its run, assume the same batch."""
+    path = Path(config.checkpoint.initial_load_path or "")
+    if not (is_resume(config) and (path / on_disk.METADATA_FILE).is_file()):
+        return 0, 0
+    checkpoint = on_disk.read_contents(path)
+    run = find_resumed_or_replayed_run(config)
+    if run is None or not run.manifest.phases:
+        return checkpoint.step, checkpoint.step * tokens_per_step
+
+    *finished, current = run.manifest.phases
+    samples = (checkpoint.step - current["first"]) * current["samples"]
+    if samples:  # A checkpoint at the start of a phase has the shortfall of the phase before.
+        samples -= checkpoint.shortfall
+    return checkpoint.step, sum(phase["tokens"] for phase in finished) + samples * current["seq_len"]
