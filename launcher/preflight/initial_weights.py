@@ -67,7 +67,7 @@ def module_flags(settings: Settings) -> list[str]:
 
 
 def _size_flags(settings: Settings, folder: Path) -> list[str]:
-    """Return flags for the sizes that the user has not set, so that the run does not read them from ``folder`` again."""
+    """Return flags for the sizes that the user has not set, so that the run need not read ``folder`` again."""
     explicit = {*flatten_fields(titan_config.load_toml(settings.config)), *flags_by_field(settings.flags)}
     sizes = {name: value for name, value in _read_sizes(folder).items() if f"model.sizes.{name}" not in explicit}
     is_tied = sizes.pop("tied_embeddings", False) and not _has_untied_head(folder)
