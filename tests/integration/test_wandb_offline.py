@@ -88,6 +88,8 @@ def test_each_attempt_writes_separate_offline_wandb_run(
     manifest = run.manifest()
     context = TaskContext(settings, run, manifest, 1, ("worker-1",), "50_1", Slurm())
     env = build_launch_spec(context, 1, base, "http://l:1", "h:1").env
+    restarted = build_launch_spec(context, 2, base, "http://l:1", "h:1").env
+    assert restarted["WANDB_NAME"] == f"{run.name} replica 1 attempt 2"
     for name in env:
         if name.startswith("WANDB_"):
             monkeypatch.setenv(name, env[name])
@@ -102,6 +104,7 @@ def test_each_attempt_writes_separate_offline_wandb_run(
     assert first[0].run_id != second[0].run_id, "with equal IDs, the second run could overwrite the first"
     assert {start.run_id.rsplit("-", 2)[0] for start, _ in (first, second)} == {env["WANDB_RUN_ID"]}
     assert (first[0].run_group, first[0].display_name) == (run.name, f"{run.name} replica 1")
+    assert second[0].display_name != first[0].display_name
     assert [(row["_step"], row["loss"]) for _, (row,) in (first, second)] == [(1, 5.0), (2, 5.0)]
     assert messages == [f"W&B: upload with `wandb sync {run.path}/wandb/offline-run-*`"] * 2
 

@@ -174,6 +174,13 @@ def test_bundled_llama_configs_match_published_sizes_and_model_check_detects_mis
     assert "set these values under [model.sizes]: n_layers = " in problem
 
 
+def test_host_memory_is_estimated_for_cpus_and_gpus(check_on_8_ranks: Callable[..., Any]) -> None:
+    on_gpus = check_on_8_ranks(config="llama3.2-1b.toml")
+    on_cpus = check_on_8_ranks(config="llama3.2-1b.toml", gpu="")
+    assert on_gpus["host_memory"] > 12 * on_gpus["parameters"], "the copy for a checkpoint"
+    assert on_cpus["host_memory"] > on_gpus["host_memory"] + 12 * on_gpus["parameters"], "the training state"
+
+
 def test_model_check_sets_is_loaded_false_for_missing_custom_import_but_true_for_unknown_flavor(
     check_on_8_ranks: Callable[..., dict[str, Any]],
 ) -> None:

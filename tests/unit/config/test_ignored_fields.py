@@ -31,7 +31,7 @@ SUPPORTED_FIELDS = {
     "lr_scheduler": "warmup_steps total_steps decay_ratio decay_type min_lr_factor",
     "training": "dataset dataset_path local_batch_size global_batch_size seq_len max_norm steps dtype "
     "mixed_precision_param mixed_precision_reduce data_position skip_steps allow_changed_data resumed_run "
-    "replayed_run batch_schedule fit_batch_to_groups",
+    "replayed_run batch_schedule fit_batch_to_groups tokens",
     "parallelism": "data_parallel_replicate_degree data_parallel_shard_degree fsdp_reshard_after_forward "
     "tensor_parallel_degree disable_loss_parallel enable_async_tensor_parallel context_parallel_degree "
     "context_parallel_load_balancer expert_parallel_degree expert_tensor_parallel_degree "

@@ -34,6 +34,13 @@ def test_sizes_reach_resumes_and_later_stages_after_the_folder_is_gone():
     assert "model.sizes" not in submit(resume=run.name, config="c.toml").text
 
 
+def test_first_checkpoint_gets_the_datasets_tokenizer_if_the_folder_is_gone():
+    resumes.write_tokenizer("outputs/assets/a/tokenizer", "one", "two")
+    run = submit(weights="model")
+    shutil.rmtree("model")
+    assert (run.save(10) / "tokenizer.json").is_file()
+
+
 def test_sizes_that_the_user_set_are_kept():
     Path("c.toml").write_text(resumes.CONFIG)
     sizes = submit("--model.sizes.rope_theta=7", "--model.sizes.no_tied_embeddings", weights="model").config.model.sizes

@@ -44,6 +44,25 @@ def test_wandb_init_failure_message_reports_disk_fallback_or_risk_to_the_trainin
     assert lines[0].endswith(ending)
 
 
+@pytest.mark.parametrize("mode", ["offline", "online"])
+def test_offline_run_has_another_name_than_its_other_parts(
+    mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = [Mock(), Mock()] if mode == "offline" else [Mock(), RuntimeError("timed out"), Mock()]
+    client = Mock(Error=RuntimeError, Settings=None, init=Mock(side_effect=results))
+    monkeypatch.setitem(sys.modules, "wandb", client)
+    monkeypatch.setattr(wandb_run, "is_installed", lambda: True)
+    monkeypatch.setattr(os, "environ", {"WANDB_MODE": mode})
+    names = []
+    for _ in range(2):
+        WandbRun(print, str(tmp_path), id="run", name="tft-4").close()
+        arguments = client.init.call_args.kwargs
+        (tmp_path / f"wandb/offline-run-1-{arguments['id']}").mkdir(parents=True, exist_ok=True)
+        names.append(arguments["name"])
+    assert names[0] == "tft-4"
+    assert names[1].startswith("tft-4 (from 2")
+
+
 def test_failed_or_hung_wandb_call_is_reported_without_blocking_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("launcher.run.wandb_run.MAX_QUEUED_CALLS", 2)
     monkeypatch.setattr("launcher.run.wandb_run.CLOSE_TIMEOUT_SECONDS", 0.1)
