@@ -78,7 +78,7 @@ def _resumed_progress(config: JobConfig, tokens_per_step: int) -> tuple[int, int
     checkpoint = on_disk.read_contents(path)
     run = find_resumed_or_replayed_run(config)
     if run is None or not run.manifest.phases:
-        return checkpoint.step, checkpoint.step * tokens_per_step
+        return checkpoint.step, checkpoint.step * (run.manifest.tokens_per_step if run else tokens_per_step)
 
     *finished, current = run.manifest.phases
     samples = (checkpoint.step - current["first"]) * current["samples"]
