@@ -17,6 +17,7 @@ from launcher.monitor.display.log_viewer import print_logs
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from launcher.tracking.logs.rank_logs import read_tail
+from tests.support.events import array_task
 from tests.support.fake_commands import FakeRun
 from tests.support.fake_sleep import replace_sleep
 
@@ -134,3 +135,15 @@ def test_read_tail_returns_last_log_lines_across_several_read_blocks(tmp_path: P
 
 def test_html_report_contains_escaped_error_excerpt(crashed_run: RunDir) -> None:
     assert "ValueError: bad &lt;batch&gt;" in render_html(read_history(crashed_run))
+
+
+def test_single_poll_of_a_starting_run_is_its_status(
+    tmp_path: Path, launcher: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "torchft/tft-77").mkdir(parents=True)
+    monkeypatch.setattr(Slurm, "tasks", lambda self, run: [array_task(0, "PENDING")])
+    for options in (), ("--json",):
+        result = launcher("monitor", "tft-77", "--once", *options)
+        assert result == launcher("status", "tft-77", *options)
+        assert result[0] == 0
+        assert "starting" in result[1].lower()

@@ -21,7 +21,7 @@ LLAMA_CONFIG = str(REPOSITORY / "configs" / "llama3.1-8b.toml")
 
 def derive(batch: int = 64, tensor_parallel: int = 1, resumes: bool = False, **options: object) -> DerivedBatchSize:
     config = SimpleNamespace(
-        training=SimpleNamespace(global_batch_size=batch, local_batch_size=1, fit_batch_to_groups=False),
+        training=SimpleNamespace(global_batch_size=batch, local_batch_size=1, fit_batch_to_groups=False, tokens=""),
         parallelism=SimpleNamespace(
             tensor_parallel_degree=tensor_parallel, context_parallel_degree=1, pipeline_parallel_degree=1
         ),
