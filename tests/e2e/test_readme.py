@@ -1,4 +1,4 @@
-"""The README's workflow, read from the README and run in the Slurm sandbox from a clone without assets."""
+"""The README's workflow and the manual's long run, read from those pages and run in the Slurm sandbox from a clone without assets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.release
 #: The clone links to the tests' environment instead of installing its own, and the fake hub needs no login.
 OMITTED_COMMANDS = ("make setup && ", "hf auth login && ")
 #: Fits the real run into the sandbox.
-SMALLER_VALUES = {"--shards 80": "--shards 9", "--tasks 80": "--tasks 2", "0-7": "0-1", "steps 20000": "steps 3"}
+SMALLER_VALUES = {"--shards 80": "--shards 9", "--tasks 80": "--tasks 2", "0-7": "0-1", "tokens 10B": "tokens 96"}
 TINY_MODEL_FLAGS = (
     "--model.flavor debugmodel --training.seq_len 16 --training.global_batch_size 2 --compile.no-enable "
     "--training.mixed_precision_param float32"
@@ -110,10 +110,11 @@ def test_readme_workflow_recovers_from_node_loss_in_sandbox(
     clone: Workspace, stopped_sandbox: Sandbox, wandb_server: WandbServer, hub_url: str, tmp_path: Path
 ) -> None:
     (setup,) = documented_scripts("docs/getting-started/tutorial.md", "Try the commands in a Slurm sandbox")
-    install, train, drill, resume_node, finish, real_run = readme_steps()
+    install, check, train, drill, resume_node, finish = readme_steps()
+    (real_run,) = documented_scripts("docs/guides/long-runs.md", "Start a long run")
     for value, smaller in SMALLER_VALUES.items():
         real_run = real_run.replace(value, smaller)
-    *start, follow = train.replace("WANDB_API_KEY=…", f"WANDB_API_KEY={API_KEY}").splitlines()
+    *start, follow = (check + train).replace("WANDB_API_KEY=…", f"WANDB_API_KEY={API_KEY}").splitlines()
     log = tmp_path / "monitor.log"
     shell = clone.with_env(
         {

@@ -21,7 +21,7 @@ NEW_SHELL = "set -e; unset ${!TFT_*}"
 @pytest.mark.release
 @pytest.mark.timeout(1200)
 def test_tutorial_works_as_written(start_cluster: StartCluster) -> None:
-    page = (REPOSITORY / "docs/getting-started/tutorial.md").read_text().partition("## Prepare a long run")[0]
+    page = (REPOSITORY / "docs/getting-started/tutorial.md").read_text().partition("## Try the commands")[0]
     blocks = re.findall(r"(?s)```bash\n(.*?)```", page.replace("make setup && source .env/bin/activate\n", ""))
     setup, lighthouse, submit, monitor, node_down, node_up, report, cancel, resume, clean_up = blocks
     exports = "\n".join(re.findall(r"(?m)^export .*", setup))

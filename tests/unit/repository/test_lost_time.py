@@ -115,7 +115,7 @@ def test_one_group_gains_a_tenth_of_a_percent_only_where_the_manual_offers_it(no
 
 @pytest.mark.parametrize("team", [0, 1])
 def test_saves_of_the_commands_for_large_runs_cost_under_a_tenth_of_a_percent(team):
-    page = (REPOSITORY / "docs" / "guides" / "large-runs.md").read_text()
+    page = (REPOSITORY / "docs" / "guides" / "long-runs.md").read_text()
     interval = re.findall(r"sbatch .* --checkpoint.interval (\d+)", page)[team]
     flags = re.findall(r"need\.py (--.*)", page)[team]
     assert flags.endswith(f"--interval {interval}")
