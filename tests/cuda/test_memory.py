@@ -51,6 +51,8 @@ def measure_bytes(shell, config, groups, ranks=8):
     sizes = {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": "8", "GROUP_WORLD_SIZE": str(ranks // 8)}
     rank = shell.with_env(rank_variables(groups) | sizes | GPU_ENV_DEFAULTS | NO_WATCHDOG_ENV)
     output = rank.sh("python", "-m", "tests.cuda.memory_peaks", *config_flags(config), timeout=900)
+    is_deferred = groups == 1 and "replicate_degree" in config
+    assert ("accumulator: DeferredAllReduce" in output) == is_deferred
     (line,) = re.findall(r"(?m)^peaks: (.*)", output)
     peaks = json.loads(line)
     print(*(f"{name} {peak / GIB:.1f}" for name, peak in peaks.items()), sep=", ")
@@ -111,3 +113,13 @@ def test_estimate_covers_a_group_whose_four_nodes_each_hold_a_copy(lone_shell, w
     shell = lone_shell.with_env({"FEWEST_GROUPS": str(groups // 2), "STUB_SPLIT_SIZE": "8"})
     estimate = estimate_bytes(workspace, config, groups, ranks=32)
     assert estimate / 2 < measure_bytes(shell, config, groups, ranks=32) <= estimate
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("config", ["llama3.1-8b.toml", "llama3.1-8b-float8.toml", FAST_CONFIG])
+def test_estimate_covers_the_partial_sum_of_a_group_that_all_reduces_once_per_step(lone_shell, workspace, config):
+    require_packages(lone_shell, config)
+    config += " --parallelism.data_parallel_replicate_degree=4 --training.global_batch_size=128"
+    estimate = estimate_bytes(workspace, config, 1, ranks=32)
+    needed = measure_bytes(lone_shell.with_env({"STUB_SPLIT_SIZE": "8"}), config, 1, ranks=32)
+    assert estimate / 2 < needed <= estimate
