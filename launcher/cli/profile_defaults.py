@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from launcher.common.errors import UsageError
 
 #: These commands resolve a profile themselves, or do not use the runs.
-COMMANDS_WITHOUT_DEFAULTS = ("submit", "doctor", "gpu-check", "demo", "sandbox", "init")
+COMMANDS_WITHOUT_DEFAULTS = ("submit", "doctor", "gpu-check", "compare", "demo", "sandbox", "init")
 
 
 def profile_defaults(command: str | None, env: Mapping[str, str]) -> dict[str, str]:

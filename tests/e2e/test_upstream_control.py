@@ -1,13 +1,16 @@
-"""Both job scripts on Slurm with TFT_TRAINER=upstream, which runs torchtitan's own program."""
+"""Torchtitan's own program on Slurm: both job scripts with TFT_TRAINER=upstream, and `launcher compare`."""
 
 from __future__ import annotations
 
 import json
 import re
+import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from launcher.common.network import free_ports
@@ -134,3 +137,74 @@ def test_monitor_reports_the_loss_and_recovery_of_a_group_whose_node_goes_down(
     assert (incident["replica"], incident["kind"]) == (1, "replica_lost")
     assert incident["recovered_at"] > incident["detected_at"]
     assert [(group["state"], group["attempts"]) for group in status["replicas"]] == [("TRAINING", 1), ("TRAINING", 2)]
+
+
+COMPARE = "compare", "--ranks-per-node=2", "--steps=6", "--training.seq_len=16"
+
+
+@pytest.fixture
+def comparing_shell(cluster: Workspace, tmp_path: Path) -> Workspace:
+    """A shell in which only the ranks of torchrun are adapted to CPUs, and the job that FAILING_JOB names fails."""
+    failure = (
+        'if os.environ.get("FAILING_JOB") == "hsdp" and "SLURM_ARRAY_JOB_ID" not in os.environ:\n        os._exit(1)'
+    )
+    site = SITE.replace('"LOCAL_RANK" in os.environ:', f'"TORCHELASTIC_USE_AGENT_STORE" in os.environ:\n    {failure}')
+    (tmp_path / "sitecustomize.py").write_text(site)
+    return cluster.with_env({"PYTHONPATH": f"{tmp_path}:{REPOSITORY}", "OMP_NUM_THREADS": "1"})
+
+
+def compared_speeds(output: str) -> dict[str, str]:
+    return dict(re.findall(r"(?m)^\| (The kit|Plain HSDP|Stock torchft) \| (.*?) \|", output))
+
+
+def assert_nothing_is_left(shell: Workspace, sandbox: Sandbox) -> None:
+    def lighthouses() -> list[psutil.Process]:
+        processes = psutil.process_iter(["cmdline", "cwd"])
+        here = [each for each in processes if each.info["cwd"] == str(shell.root)]
+        return [each for each in here if "lighthouse" in " ".join(each.info["cmdline"] or ())]
+
+    eventually(lambda: not sandbox.slurm().queued_job_ids(), 90, "all jobs have ended", interval=1)
+    eventually(lambda: not lighthouses(), 120, "all lighthouses have stopped", interval=1)
+
+
+def test_compare_gives_all_systems_the_same_model_and_batch(comparing_shell: Workspace, sandbox: Sandbox) -> None:
+    shell = comparing_shell
+    output = shell.launcher(*COMPARE, "--micro-batches=2", timeout=500)
+    print(output)
+
+    report = (shell.root / "outputs" / "compare.md").read_text()
+    assert report in output
+    assert [int(speed.replace(",", "")) > 0 for speed in compared_speeds(report).values()] == [True] * 3
+    assert report.count("| gloo | ") == 3
+    assert re.search(r"- Node: No GPU, .*torch 2.*torchtitan 0.2.2, torchft", report)
+    kit, hsdp, torchft = (Path(folder) for folder in re.findall(r"logs to (\S+);", output))
+    assert "8 samples of 16 tokens" in report
+    assert "global_batch_size=8" in (kit / "settings.json").read_text()
+    for log in [*hsdp.glob("*.out"), *torchft.glob("*.out")]:
+        assert "global batch size 8, gradient accumulation steps 2, sequence length 16" in log.read_text()
+    assert "dp_replicate=2, dp_shard=2" in next(hsdp.glob("*.out")).read_text()
+    assert_nothing_is_left(shell, sandbox)
+
+
+def test_compare_continues_after_a_failed_system_and_reports_the_finished_ones_on_ctrl_c(
+    comparing_shell: Workspace, sandbox: Sandbox, tmp_path: Path
+) -> None:
+    shell = comparing_shell.with_env({"FAILING_JOB": "hsdp"})
+    log = tmp_path / "terminal"
+    with log.open("w") as terminal:
+        argv = [sys.executable, "-m", "launcher", *COMPARE]
+        process = subprocess.Popen(argv, cwd=shell.root, env=shell.env, stdout=terminal, stderr=terminal)
+    try:
+        eventually(lambda: "Stock torchft: job" in log.read_text() or process.poll() is not None, 300, "the last job")
+        assert sandbox.slurm().queued_job_ids(), log.read_text()
+    finally:
+        process.send_signal(signal.SIGINT)
+        process.wait(120)
+
+    output = log.read_text()
+    print(output)
+    assert process.returncode
+    assert [speed[0].isdigit() for speed in compared_speeds(output).values()] == [True, False, False]
+    assert "- Plain HSDP has no result: the job ended in the state FAILED" in output
+    assert "- Stock torchft has no result: the comparison was interrupted" in output
+    assert_nothing_is_left(shell, sandbox)
