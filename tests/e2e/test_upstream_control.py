@@ -140,16 +140,20 @@ def test_monitor_reports_the_loss_and_recovery_of_a_group_whose_node_goes_down(
 
 
 COMPARE = "compare", "--ranks-per-node=2", "--steps=6", "--training.seq_len=16"
+#: The kit's ranks stay as they are.
+COMPARE_SITE = f"""
+import os
+
+if os.environ.get("TFT_TRAINER") == "upstream" and "LOCAL_RANK" in os.environ:
+    if "HSDP_FAILS" in os.environ and "SLURM_ARRAY_JOB_ID" not in os.environ:
+        os._exit(1)
+    exec({SITE!r})
+"""
 
 
 @pytest.fixture
 def comparing_shell(cluster: Workspace, tmp_path: Path) -> Workspace:
-    """A shell in which only the ranks of torchrun are adapted to CPUs, and the job that FAILING_JOB names fails."""
-    failure = (
-        'if os.environ.get("FAILING_JOB") == "hsdp" and "SLURM_ARRAY_JOB_ID" not in os.environ:\n        os._exit(1)'
-    )
-    site = SITE.replace('"LOCAL_RANK" in os.environ:', f'"TORCHELASTIC_USE_AGENT_STORE" in os.environ:\n    {failure}')
-    (tmp_path / "sitecustomize.py").write_text(site)
+    (tmp_path / "sitecustomize.py").write_text(COMPARE_SITE)
     return cluster.with_env({"PYTHONPATH": f"{tmp_path}:{REPOSITORY}", "OMP_NUM_THREADS": "1"})
 
 
@@ -180,31 +184,45 @@ def test_compare_gives_all_systems_the_same_model_and_batch(comparing_shell: Wor
     kit, hsdp, torchft = (Path(folder) for folder in re.findall(r"logs to (\S+);", output))
     assert "8 samples of 16 tokens" in report
     assert "global_batch_size=8" in (kit / "settings.json").read_text()
+    (parameters,) = re.findall(r"(?m)^model: .* ([\d,]+) parameters", output)
     for log in [*hsdp.glob("*.out"), *torchft.glob("*.out")]:
         assert "global batch size 8, gradient accumulation steps 2, sequence length 16" in log.read_text()
+        assert f"size: {parameters} total parameters" in log.read_text()
     assert "dp_replicate=2, dp_shard=2" in next(hsdp.glob("*.out")).read_text()
     assert_nothing_is_left(shell, sandbox)
 
 
-def test_compare_continues_after_a_failed_system_and_reports_the_finished_ones_on_ctrl_c(
-    comparing_shell: Workspace, sandbox: Sandbox, tmp_path: Path
-) -> None:
-    shell = comparing_shell.with_env({"FAILING_JOB": "hsdp"})
-    log = tmp_path / "terminal"
+def interrupt_compare(shell: Workspace, sandbox: Sandbox, system: str) -> str:
+    """Press Ctrl-C once a job of ``system`` is running, and return the output."""
+    slurm = sandbox.slurm()
+    log = shell.root / "terminal"
     with log.open("w") as terminal:
         argv = [sys.executable, "-m", "launcher", *COMPARE]
         process = subprocess.Popen(argv, cwd=shell.root, env=shell.env, stdout=terminal, stderr=terminal)
     try:
-        eventually(lambda: "Stock torchft: job" in log.read_text() or process.poll() is not None, 300, "the last job")
-        assert sandbox.slurm().queued_job_ids(), log.read_text()
+        eventually(lambda: f"{system}: job" in log.read_text() or process.poll() is not None, 300, "the submission")
+        assert process.poll() is None, log.read_text()
+        eventually(lambda: slurm.queued_job_ids(["RUNNING"]), 60, "the job runs")
     finally:
         process.send_signal(signal.SIGINT)
         process.wait(120)
 
-    output = log.read_text()
-    print(output)
+    print(log.read_text())
     assert process.returncode
+    assert_nothing_is_left(shell, sandbox)
+    (job,) = re.findall(rf"{system}: job (\d+)", log.read_text())
+    assert "CANCELLED" in {task.state for task in slurm.jobs(int(job))}
+    return log.read_text()
+
+
+def test_compare_cancels_the_kits_run_on_ctrl_c(comparing_shell: Workspace, sandbox: Sandbox) -> None:
+    assert "Plain HSDP" not in interrupt_compare(comparing_shell, sandbox, "The kit")
+
+
+def test_compare_continues_after_a_failed_system_and_reports_the_finished_ones_on_ctrl_c(
+    comparing_shell: Workspace, sandbox: Sandbox
+) -> None:
+    output = interrupt_compare(comparing_shell.with_env({"HSDP_FAILS": "1"}), sandbox, "Stock torchft")
     assert [speed[0].isdigit() for speed in compared_speeds(output).values()] == [True, False, False]
     assert "- Plain HSDP has no result: the job ended in the state FAILED" in output
     assert "- Stock torchft has no result: the comparison was interrupted" in output
-    assert_nothing_is_left(shell, sandbox)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import shlex
 from dataclasses import dataclass, fields
-from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.network import advertised_host
@@ -16,6 +15,7 @@ from launcher.config.extra_fields import ExtraJobConfig
 from launcher.config.settings import Settings
 from launcher.data.batches import MODEL_PARALLEL_DEGREES
 from launcher.lighthouse.relay import public_address
+from launcher.run.directory import Outputs
 
 NODES = 2
 #: How often each system logs its speed. The first third of these intervals is the warm-up.
@@ -48,8 +48,8 @@ class Comparison:
         return self.steps // 3
 
     @property
-    def folder(self) -> Path:
-        return self.settings.outputs.absolute() / "compare"
+    def outputs(self) -> Outputs:
+        return Outputs(self.settings.outputs)
 
     def with_flags(self, *flags: str) -> Settings:
         return self.settings.model_copy(update={"flags": [*self.settings.flags, *flags]})
@@ -69,6 +69,7 @@ def plan_comparison(given: Settings, *, steps: int, micro_batches: int, minutes:
     flags = [
         *given.flags,
         f"--training.steps={steps}",
+        f"--lr_scheduler.warmup_steps={log_interval}",
         f"--training.global_batch_size={samples}",
         "--parallelism.data_parallel_replicate_degree=1",
         f"--fault_tolerance.process_group={transport}",

@@ -38,9 +38,10 @@ def run_comparison(comparison: Comparison, slurm: Slurm, echo: Echo) -> int:
     """Run all systems, print and save the report, and return the exit code. An interrupt cancels the current job."""
     submit.require_repo_root()
     cluster.check_cluster(comparison.settings, os.environ, slurm)
-    for folder in (comparison.folder, SLURM_LOGS):
+    for folder in (comparison.outputs.compare, SLURM_LOGS):
         folder.mkdir(parents=True, exist_ok=True)
 
+    echo("while the stock systems train, other users of the cluster can reach their ports (docs/SECURITY.md)")
     rows = [Row(system=name) for name in SYSTEMS]
     try:
         with stop_on_signals():
@@ -127,6 +128,6 @@ def _describe_timeout(tasks: list[Job], *, has_started: bool) -> str:
 def _publish(comparison: Comparison, rows: list[Row], echo: Echo) -> None:
     text = "\n".join(format_report(comparison, rows)) + "\n"
     echo("\n" + text)
-    path = comparison.folder.with_suffix(".md")
+    path = comparison.outputs.compare_report
     write_atomic(path, text)
     echo(f"please attach {path} to an issue")

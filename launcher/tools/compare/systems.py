@@ -115,13 +115,13 @@ def run_torchft(comparison: Comparison, echo: Echo) -> Iterator[SystemJob]:
 
 
 def _stock_job(comparison: Comparison, job_id: int, log_names: Sequence[str]) -> SystemJob:
-    folder = comparison.settings.outputs.absolute() / "upstream" / str(job_id)
+    folder = comparison.outputs.upstream / str(job_id)
     return SystemJob(job_id=job_id, folder=folder, log_names=log_names, transport=comparison.transport)
 
 
 def _text_flags(comparison: Comparison) -> list[str]:
     """Write a corpus for torchtitan, which cannot read token files and would otherwise need the internet."""
-    path = comparison.folder / "text" / "train.jsonl"
+    path = comparison.outputs.compare / "text" / "train.jsonl"
     if not path.exists():
         path.parent.mkdir(exist_ok=True)
         write_atomic(path, "".join(json.dumps({"text": text}) + "\n" for text in stdlib_documents()))
@@ -142,7 +142,7 @@ def stock_environment(comparison: Comparison, settings: Settings, shell: Mapping
         "TFT_TRAINER": "upstream",
         DESCRIBE_VARIABLE: settings.device,
         "HF_HUB_OFFLINE": "1",
-        "HF_DATASETS_CACHE": str(comparison.folder / "cache"),
+        "HF_DATASETS_CACHE": str(comparison.outputs.compare / "cache"),
     }
 
 
@@ -177,7 +177,7 @@ def _run_stock_lighthouse(comparison: Comparison) -> Iterator[str]:
         f"--bind={format_url(address, port).removeprefix('http://')}",
         f"--min_replicas={NODES}",
     ]
-    log = comparison.folder / "lighthouse.log"
+    log = comparison.outputs.compare / "lighthouse.log"
     with log.open("w") as output:
         env = {**os.environ, "RUST_LOG": "info"}
         process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env)
