@@ -1,4 +1,4 @@
-"""The README's workflow and the manual's long run, read from those pages and run in the Slurm sandbox from a clone without assets."""
+"""Run the commands of the README and of the manual's long run in the Slurm sandbox, from a clone without assets."""
 
 from __future__ import annotations
 

@@ -15,7 +15,9 @@ from launcher.preflight.torchtitan_check import ModelCheckResult
 from tests.support.paths import REPOSITORY
 
 
-@pytest.mark.parametrize(("groups", "suggestion"), [(8, "if a node takes hours to replace"), (6, "33% of the GPU"), (2, "the gradient")])
+@pytest.mark.parametrize(
+    ("groups", "suggestion"), [(8, "if a node takes hours to replace"), (6, "33% of the GPU"), (2, "the gradient")]
+)
 def test_summary_has_blockers_then_labelled_facts_then_one_suggestion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, groups: int, suggestion: str
 ) -> None:

@@ -73,12 +73,12 @@ def format_command(name: str, command: Any) -> Iterator[str]:
         summary += f" Also accepts these [settings](settings.md) as options: {names}."
     elif isinstance(command, SettingsCommand):
         summary += " Also accepts the [settings](settings.md) as options."
-    yield from (f"### launcher {name}", "", summary, "")
 
-    # The introduction describes --outputs once for all commands.
-    if parameters := [
-        parameter for parameter in command.params if not parameter.hidden and parameter.name != "outputs"
-    ]:
+    # The introduction describes --outputs, --profile and the usual RUN once for all commands.
+    runs = [first for first in command.params[:1] if (first.help or "").startswith("Run, job ID or job name")]
+    yield from (f"### launcher {name}" + " [RUN]" * len(runs), "", summary, "")
+    specific = [parameter for parameter in command.params if parameter.name not in ("outputs", "profile")]
+    if parameters := [parameter for parameter in specific if not parameter.hidden and parameter not in runs]:
         yield from (format_parameter(parameter, typer.Context(command)) for parameter in parameters)
         yield ""
 
