@@ -167,7 +167,7 @@ def assert_nothing_is_left(shell: Workspace, sandbox: Sandbox) -> None:
         here = [each for each in processes if each.info["cwd"] == str(shell.root)]
         return [each for each in here if "lighthouse" in " ".join(each.info["cmdline"] or ())]
 
-    eventually(lambda: not sandbox.slurm().queued_job_ids(), 90, "all jobs have ended", interval=1)
+    eventually(lambda: not sandbox.slurm().queued_arrays(), 90, "all jobs have ended", interval=1)
     eventually(lambda: not lighthouses(), 120, "all lighthouses have stopped", interval=1)
 
 
@@ -202,7 +202,7 @@ def interrupt_compare(shell: Workspace, sandbox: Sandbox, system: str) -> str:
     try:
         eventually(lambda: f"{system}: job" in log.read_text() or process.poll() is not None, 300, "the submission")
         assert process.poll() is None, log.read_text()
-        eventually(lambda: slurm.queued_job_ids(["RUNNING"]), 60, "the job runs")
+        eventually(lambda: slurm.queued_arrays(["RUNNING"]), 60, "the job runs")
     finally:
         process.send_signal(signal.SIGINT)
         process.wait(120)
