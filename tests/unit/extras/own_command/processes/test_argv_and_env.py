@@ -121,6 +121,15 @@ def test_torchrun_rendezvous_flags_are_overridden_if_hooks_are_off() -> None:
     assert not [name for name in node_env if name.startswith(("TFT_", "PYTHON"))]
 
 
+@pytest.mark.parametrize(
+    ("flags", "wrapper"), [("--job-name time", ""), ("-N2", "apptainer exec --nv x.sif"), ("-l", "env A=1")]
+)
+def test_flags_for_one_node_follow_the_users_srun_flags_and_precede_a_wrapper(flags: str, wrapper: str) -> None:
+    argv = argv_and_env.restrict_srun_to_node(f"srun {flags} {wrapper}".split(), "w1", ["torchrun"])
+    expected = f"{flags} --nodes=1 --ntasks=1 --ntasks-per-node=1 --nodelist=w1 {wrapper} torchrun".split()
+    assert argv[-len(expected) :] == expected
+
+
 @pytest.mark.parametrize(("flag", "sets_python_exec"), [("--nv", True), ("--writable", False)])
 def test_python_exec_variable_is_set_for_apptainer_unless_container_is_writable(
     flag: str, sets_python_exec: bool, tmp_path: Path
