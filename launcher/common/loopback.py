@@ -34,13 +34,14 @@ def create_tcp_key(*, trust_local_users: bool) -> bytes:
 
 
 def require_tcp_key(sock: socket.socket, key: bytes) -> None:
-    """Make an IPv4 socket sign its segments and drop unsigned ones, unless ``key`` is empty.
-
-    The key applies to the prefix 0.0.0.0/0, because a local client may choose any address in 127.0.0.0/8.
-    """
+    """Make an IPv4 socket sign its segments and drop unsigned ones, unless ``key`` is empty."""
     if key:
-        option = struct.pack("=H126xBBHi80s", socket.AF_INET, TCP_MD5SIG_FLAG_PREFIX, 0, len(key), 0, key)
-        sock.setsockopt(socket.IPPROTO_TCP, TCP_MD5SIG_EXT, option)
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_MD5SIG_EXT, tcp_key_option(key))
+
+
+def tcp_key_option(key: bytes) -> bytes:
+    """Return the value of `TCP_MD5SIG_EXT` for all addresses, because a local client may choose any in 127.0.0.0/8."""
+    return struct.pack("=H126xBBHi80s", socket.AF_INET, TCP_MD5SIG_FLAG_PREFIX, 0, len(key), 0, key)
 
 
 def connect(address: tuple[str, int], seconds: float, key: bytes) -> socket.socket:

@@ -80,6 +80,21 @@ def test_user_command_recovers_from_stopped_rank_in_apptainer_with_containall(
     assert [numbers[0] for numbers in committed_steps(run).values()] == [0, 20]
 
 
+@pytest.mark.release
+@pytest.mark.slurm
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("prefix", [(), ("srun",)], ids=["directly", "under srun"])
+def test_doctor_tests_the_network_of_a_command_in_an_image_through_the_gate(
+    shell: Workspace, cluster: Workspace, image_dir: Path, prefix: tuple[str, ...]
+) -> None:
+    variables = {"PATH": f"{cluster.env['PATH']}:{APPTAINER}", "APPTAINER_USERNS": shell.env["APPTAINER_USERNS"]}
+    containment = {"APPTAINER_CONTAINALL": "1", "APPTAINER_CLEANENV": "1"}
+    command = [*prefix, "apptainer", "exec", str(image_dir), "torchrun", "--nnodes=2", str(NANOGPT_SCRIPT)]
+    doctor = ("doctor", "--deep", "--nodes-per-replica=2", "--", *command)
+    output = cluster.with_env(variables | containment).launcher(*doctor, timeout=280)
+    assert "ok       network: 2 ranks reach each other" in output
+
+
 def test_image_error_pattern_matches_apptainer_error_for_missing_image(shell: Workspace, tmp_path: Path) -> None:
     output = shell.sh("apptainer", "exec", str(tmp_path / "away.sif"), "torchrun", code=255)
     assert IMAGE_ERROR_PATTERN.search(output)

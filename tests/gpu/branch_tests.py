@@ -63,8 +63,7 @@ def test_doctor_probe_counts_gpus_and_reports_missing_gcc(tmp_path: Path, monkey
 def test_doctor_measures_bandwidth_over_nccl_and_gloo(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    monkeypatch.setenv("MASTER_PORT", str(free_port()))
+    access = torch_probe.StoreAccess("127.0.0.1", "127.0.0.1", free_port(), socket_options={}, variables={})
     monkeypatch.setattr(torch_probe, "ALLREDUCE_BYTES", dict.fromkeys(torch_probe.ALLREDUCE_BYTES, 1024))
-    torch_probe.measure_bandwidth(0, "cpu:gloo,cuda:nccl", ranks=1, nodes=1, node=0, with_heal=False)
+    torch_probe.measure_bandwidth(0, "cpu:gloo,cuda:nccl", ranks=1, nodes=1, node=0, options=[], access=access)
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["bytes_per_second"].keys() == {"gloo", "nccl"}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
+import secrets
 import shutil
 import signal
 import subprocess
@@ -15,7 +17,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
-from launcher.common.import_paths import module_argv
+from launcher.common.import_paths import PACKAGE_PARENT, module_argv
+from launcher.common.network import free_port
 from launcher.node.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
 from launcher.tools.gpu_check.check_context import CheckContext, Problem
 from launcher.tools.gpu_check.check_process import print_logs_on_error
@@ -47,7 +50,8 @@ def check_torchrun(context: CheckContext) -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as name:
         folder = Path(name)
         progress = ScriptProgress(folder)
-        with _running(_supervised(context, _torchrun(context, "plain_train.py", folder), folder), folder):
+        command = _supervised(context, _torchrun(context, "plain_train.py", folder), folder)
+        with _running(context, command, folder):
             context.wait_for(lambda: progress.latest_step > SAVED_STEP, f"step {SAVED_STEP}")
             yield f"- `submit -- torchrun --nproc-per-node {last_rank + 1} plain_train.py` trains"
             time.sleep(POLL_INTERVAL_SECONDS)  # Lets the launcher check once for a blocking rank.
@@ -66,7 +70,8 @@ def check_torchrun(context: CheckContext) -> Iterator[str]:
 
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as name:
         folder = Path(name)
-        with _running(_supervised(context, _torchrun(context, "release_memory.py", folder), folder), folder) as process:
+        command = _supervised(context, _torchrun(context, "release_memory.py", folder), folder)
+        with _running(context, command, folder) as process:
             context.wait_for(lambda: process.poll() is not None, "the end of the script")
             remaining = max(int((folder / f"{rank}.left").read_text()) >> 20 for rank in range(last_rank + 1))
     if remaining < LIBRARY_MIB:
@@ -102,11 +107,12 @@ def check_hooks(context: CheckContext) -> Iterator[str]:
     args = SMALL_BUSY_ARGS if is_small else BUSY_ARGS
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as name, contextlib.ExitStack() as stack:
         plain, hooked = Path(name, "plain"), Path(name, "hooked")
-        stack.enter_context(_running([*_torchrun(context, "busy_train.py", plain, "--standalone"), *args], plain))
+        command = [*_torchrun(context, "busy_train.py", plain, f"--master-port={free_port()}"), *args]
+        stack.enter_context(_running(context, command, plain))
         _time_turn(context, plain)  # The first turn includes the warm-up.
         processes_before = count_processes(gpus)
         command = _supervised(context, [*_torchrun(context, "busy_train.py", hooked), *args], hooked)
-        stack.enter_context(_running(command, hooked))
+        stack.enter_context(_running(context, command, hooked))
         _time_turn(context, hooked)
 
         deadline = time.monotonic() + (SMALL_COMPARISON_SECONDS if is_small else COMPARISON_SECONDS)
@@ -170,11 +176,19 @@ def _query(context: CheckContext, folder: Path, *args: str) -> str:
 
 
 @contextlib.contextmanager
-def _running(command: Sequence[str], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command, and stop it with Ctrl-C when the block exits."""
+def _running(context: CheckContext, command: Sequence[str], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command with closed ports, and stop it with Ctrl-C when the block exits."""
+    shutil.copy(SCRIPTS_DIR / "private_torchrun.py", folder / "sitecustomize.py")
+    env = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")])),
+        "GPU_CHECK_KIT": PACKAGE_PARENT,
+        "GPU_CHECK_KEY": secrets.token_hex(),
+        "GPU_CHECK_TRUST_LOCAL_USERS": context.request.trust_local_users,
+    }
     log = folder / "run.log"
     with log.open("w") as output:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     try:
         with print_logs_on_error(log):
             yield process

@@ -40,6 +40,7 @@ from launcher.train.gate.process import (
     Gate,
     listen_as_door,
     listen_as_route,
+    nccl_defaults,
 )
 
 #: How long a rank waits for rank 0 to start the group's store. This is torch's default.
@@ -48,8 +49,8 @@ STORE_START_TIMEOUT_SECONDS = 300.0
 
 def close_ports(gate: Gate) -> dist.TCPStore | None:
     """Patch torch and torchft before the rank opens a port. Return the group's store on rank 0, which must keep it."""
-    os.environ.setdefault("NCCL_RAS_ENABLE", "0")  # NCCL's diagnostic service has no authentication.
-    os.environ.setdefault("NCCL_SOCKET_MAGIC", "0x" + hmac.digest(gate.run_key, b"NCCL", "sha256")[:8].hex())
+    for name, value in nccl_defaults(gate.run_key).items():
+        os.environ.setdefault(name, value)
     protect_gloo()
     protect_rendezvous(gate)
     _protect_manager(gate)

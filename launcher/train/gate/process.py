@@ -8,6 +8,7 @@ holds the GIL. It exits with its rank, so the ports of a dead rank refuse connec
 from __future__ import annotations
 
 import functools
+import hmac
 import json
 import os
 import signal
@@ -95,6 +96,13 @@ def listen_as_door(port: int = 0) -> socket.socket:
     has_ipv6 = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     return socket.create_server(("", port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=has_ipv6)
+
+
+def nccl_defaults(run_key: bytes) -> dict[str, str]:
+    return {
+        "NCCL_RAS_ENABLE": "0",  # NCCL's diagnostic service has no authentication.
+        "NCCL_SOCKET_MAGIC": "0x" + hmac.digest(run_key, b"NCCL", "sha256")[:8].hex(),
+    }
 
 
 # -- In the gate ---------------------------------------------------------------------------------
