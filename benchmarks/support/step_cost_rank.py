@@ -23,7 +23,7 @@ from benchmarks.support import idle_device
 from benchmarks.support.step_cost_setup import StepRecord, System, Workload
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.tokens import data_path
-from launcher.train import trainer
+from launcher.train import rank, trainer
 
 #: Llama 3.1 8B on eight GPUs has 49 gradient buckets in 32 layers.
 BUCKETS_PER_LAYER = 1.5
@@ -78,7 +78,8 @@ def run(
     if system.titan_trainer:
         run_torchtitan(system.titan_trainer)
     else:
-        trainer.main()
+        with rank.serve_store():
+            trainer.main()
 
 
 def open_idle_sockets(count: int) -> None:

@@ -19,6 +19,7 @@ from launcher.common.system import wait_until
 from launcher.node.hangs import blamed_rank
 from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
 from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures, profile_rank
+from tests.support.gates import create_key
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 
@@ -32,6 +33,7 @@ def run_ranks(folder: Path, script: str, ranks: int = RANKS) -> Iterator[list[No
     path = folder / "my_train.py"
     path.write_text(textwrap.dedent(script))
     env = {**os.environ, "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(REPOSITORY)}
+    env["TFT_KEY_FILE"] = create_key(folder)
     master = f"127.0.0.1:{free_port()}"
     spec = LaunchSpec(
         entry=SCRIPT_MODULE, flags=[str(path)], env=env, folder=str(folder), ranks=ranks, master=master, nodes=["w0"]
@@ -71,7 +73,7 @@ def test_find_culprit_locates_rank_that_hangs_in_c_with_gil(tmp_path: Path) -> N
             ctypes.PyDLL(None).sleep(600)
         dist.all_reduce(torch.ones(4))
     """
-    expected = "rank 2 on w0 did not enter all_reduce 6"
+    expected = "rank 2 on w0 did not enter all_reduce 7"  # The first collective verifies the group's members.
     assert culprit_message(tmp_path, script, expected) == f"{expected}; it is in my_train.py:5"
 
 
@@ -92,7 +94,7 @@ def test_find_culprit_names_rank_in_mismatched_collective(tmp_path: Path) -> Non
         dist.barrier()
     dist.all_reduce(torch.ones(4))
     """
-    expected = "rank 1 on w0 entered broadcast 2 of Float[4] while the others entered all_reduce 2 of Float[4]"
+    expected = "rank 1 on w0 entered broadcast 3 of Float[4] while the others entered all_reduce 3 of Float[4]"
     assert culprit_message(tmp_path, script, expected).startswith(expected)
 
 

@@ -21,6 +21,7 @@ from launcher.node.launch_spec import TRAINER_MODULE, LaunchSpec, trainer_flags
 from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures
 from launcher.train.runtime import injected_faults
 from tests.support.data_files import write_tokens
+from tests.support.gates import create_key
 from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.torch
@@ -80,6 +81,7 @@ def training(folder: Path) -> Iterator[Training]:
         **Settings(compare_every=0).rank_env(),
         "TFT_DEVICE": "cpu",
         "TFT_EVENTS": str(folder / "events.jsonl"),
+        "TFT_KEY_FILE": create_key(folder),
         "OMP_NUM_THREADS": "1",
     }
     start = LaunchSpec(
@@ -108,11 +110,12 @@ def test_injected_faults_slow_or_hang_their_target_functions_and_slowdowns_can_b
             ranks.send(injected_faults.END_SLOWDOWNS)
             ranks.wait_for_steps()
 
-        ranks.send(injected_faults.CPU_CONTENTION)
         rank = psutil.Process(ranks.pid(1))
-        assert wait_until(lambda: len(rank.children()) == injected_faults.NUM_CPU_HOGS, TIMEOUT_SECONDS)
+        (gate,) = rank.children()
+        ranks.send(injected_faults.CPU_CONTENTION)
+        assert wait_until(lambda: len(rank.children()) == 1 + injected_faults.NUM_CPU_HOGS, TIMEOUT_SECONDS)
         ranks.send(injected_faults.END_SLOWDOWNS)
-        assert wait_until(lambda: not rank.children(), TIMEOUT_SECONDS)
+        assert wait_until(lambda: rank.children() == [gate], TIMEOUT_SECONDS)
         ranks.wait_for_steps()
 
         ranks.send(injected_faults.HANG_IN_DATA)
