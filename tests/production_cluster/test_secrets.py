@@ -162,6 +162,13 @@ def test_owner_resumes_and_exports_with_the_secrets_and_wandb_receives_none(clus
     (cluster.home / "seen").unlink()
     (first,) = cluster.outputs.runs()
 
+    resume = f"launcher submit --resume {first.name} --training.steps 6"
+    for preview in "--dry-run", "--explain":
+        for start in "source ~/variables; launcher submit --replicas 1", resume:
+            output = cluster.run(f"unset TFT_CONFIG; {start} {preview}")
+            assert "<tft-secret>" in output
+            assert MARKER not in output
+
     with watch_processes(cluster) as leaks:
         cluster.run(f"unset TFT_CONFIG; {local} --resume {first.name} --training.steps 6", timeout=300)
         assert "omit" not in cluster.run(f"launcher export {first.name}", timeout=200)

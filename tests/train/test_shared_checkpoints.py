@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.checkpoints.run_files import preserve_run_files
+from launcher.cli.submit_command import CommandLine, SubmitRequest, run_submit_command
 from launcher.common.errors import KitError, UsageError
 from launcher.config import titan_config
 from launcher.config.missing_secrets import check_export_secrets
@@ -95,6 +96,31 @@ def test_value_of_a_secret_variable_stays_hidden_in_a_resume_from_another_shell(
     monkeypatch.delenv("HF_TOKEN")
     assert trained_values(submit(resume=first.name))[0] == "PRIVATE-of-a-variable"
     assert leaks("outputs") == {"settings.json"}
+
+
+def preview(mode, *args, resume="", replay="", config="", **options):
+    line = CommandLine(options=options, args=args, config=config, recipe="", profile="")
+    modes = {"dry_run": mode == "dry run", "explain": mode == "explain"}
+    request = SubmitRequest(line=line, resume=resume, replay=replay, weights="", skip_steps=0, is_local=False, **modes)
+    assert run_submit_command(request, print) == 0
+
+
+@pytest.mark.parametrize("mode", ["dry run", "explain"])
+@pytest.mark.parametrize("source", ["new", "resume", "resume with a config", "replay"])
+def test_preview_prints_no_given_or_restored_secret(saved, monkeypatch, capsys, mode, source):
+    monkeypatch.setenv("HF_TOKEN", "PRIVATE-of-a-variable")
+    flags = FLAG, "--job.description=PRIVATE-of-a-variable"
+    first = submit(*flags, **COMMANDS)
+    first.save(3)
+    if source == "new":
+        preview(mode, *flags, config="c.toml", replicas="2", ranks_per_node="1", **COMMANDS)
+    else:
+        monkeypatch.delenv("HF_TOKEN")
+        preview(mode, config="c.toml" if "config" in source else "", **{source.split()[0]: first.name})
+
+    output = "".join(capsys.readouterr())
+    assert "PRIVATE" not in output
+    assert "--job.description=<tft-secret>" in output
 
 
 def test_resume_of_a_copy_is_rejected_until_it_passes_each_secret(saved):

@@ -31,7 +31,9 @@ def test_wrap_job_script_prepends_default_sbatch_directives_and_adds_one_launche
     shebang, *default_directives, name, limit, _, added, command = script.splitlines()
     assert [shebang, name, limit, command] == [text.splitlines()[number] for number in (0, 1, 2, 4)]
     assert "#SBATCH --requeue" in default_directives
-    assert "'TFT_ON_ALERT=mail me'" in added
+    export, _, start = added.partition("; exec ")
+    assert "'TFT_ON_ALERT=mail me'" in export
+    assert "mail me" not in start, "other users can see the arguments of a process"
     assert added.partition("; else")[0].endswith('run --requeue --script "$0" -- bash job.sh x')
 
 
