@@ -16,7 +16,7 @@ from launcher.cli import main as cli
 from launcher.cli.options import CLUSTER_SETTINGS, COMMAND_SECTIONS, ClusterSettingsCommand, SettingsCommand
 from launcher.common.events import event_types
 from launcher.config.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
-from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
+from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS, FindingKind, Response
 from launcher.run.run_kind import describe_kinds
 from tests.support.event_fields import declared_fields
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
@@ -59,37 +59,66 @@ def format_parameter(parameter: Any, context: typer.Context) -> str:
     return f"- `{signature}`: {format_help(description)}".removesuffix(": ")
 
 
-def format_command(name: str, command: Any) -> Iterator[str]:
-    """Yield the section for a command, or one section for each of its subcommands."""
+def is_run_argument(parameter: Any) -> bool:
+    return (parameter.help or "").startswith("Run, job ID or job name")
+
+
+def is_setting(parameter: Any) -> bool:
+    """Return True if an option has the name and the variable of a setting, which the settings reference describes."""
+    return bool(parameter.envvar) and parameter.envvar == VARIABLES.get(parameter.name)
+
+
+def format_command(name: str, command: Any, described_by: dict[str, str]) -> Iterator[str]:
+    """Yield the section for a command, or one section for each of its subcommands.
+
+    ``described_by`` maps each parameter's list item to the first command that has it. Later commands refer to that one.
+    """
     if subcommands := getattr(command, "commands", None):
         for subname, subcommand in subcommands.items():
             if not subcommand.hidden:
-                yield from format_command(f"{name} {subname}", subcommand)
+                yield from format_command(f"{name} {subname}", subcommand, described_by)
         return
 
+    # The introduction describes --outputs, --profile and the usual RUN once for all commands.
+    parameters = [each for each in command.params if not each.hidden and each.name not in ("outputs", "profile")]
+    arguments = [each for each in parameters if each.param_type_name == "argument"]
+    has_usual_run = len(arguments) == 1 and is_run_argument(arguments[0])
+    if has_usual_run:
+        parameters.remove(arguments[0])
+
+    settings = list(CLUSTER_SETTINGS) if isinstance(command, ClusterSettingsCommand) else []
+    items = []
+    repeated: dict[str, list[str]] = {}
+    for parameter in parameters:
+        item = format_parameter(parameter, typer.Context(command))
+        first_command = described_by.setdefault(item, name)
+        if is_setting(parameter):
+            settings.append(parameter.name)
+        elif first_command != name and parameter not in arguments:
+            repeated.setdefault(first_command, []).append(parameter.opts[0])
+        else:
+            items.append(item)
+
     summary = format_help(command.help.partition("\n\n")[0])
-    if isinstance(command, ClusterSettingsCommand):
-        names = ", ".join(map(format_code, CLUSTER_SETTINGS))
-        summary += f" Also accepts these [settings](settings.md) as options: {names}."
+    if settings:
+        summary += f" Also accepts these [settings](settings.md) as options: {', '.join(map(format_code, settings))}."
     elif isinstance(command, SettingsCommand):
         summary += " Also accepts the [settings](settings.md) as options."
+    items += [f"- {', '.join(map(format_code, options))}: As for `{first}`." for first, options in repeated.items()]
 
-    # The introduction describes --outputs, --profile and the usual RUN once for all commands.
-    runs = [first for first in command.params[:1] if (first.help or "").startswith("Run, job ID or job name")]
-    yield from (f"### launcher {name}" + " [RUN]" * len(runs), "", summary, "")
-    specific = [parameter for parameter in command.params if parameter.name not in ("outputs", "profile")]
-    if parameters := [parameter for parameter in specific if not parameter.hidden and parameter not in runs]:
-        yield from (format_parameter(parameter, typer.Context(command)) for parameter in parameters)
-        yield ""
+    yield from (f"### launcher {name}" + " [RUN]" * has_usual_run, "", summary, "")
+    if items:
+        yield from (*items, "")
 
 
 def test_cli_reference_matches_code() -> None:
     root: Any = typer.main.get_command(cli.app)
     lines = []
+    described_by: dict[str, str] = {}
     for heading, names in COMMAND_SECTIONS.items():
         lines += [f"## {heading}", ""]
         for name in names:
-            lines += format_command(name, root.commands[name])
+            lines += format_command(name, root.commands[name], described_by)
     check_page("cli.md", lines)
 
 
@@ -108,15 +137,33 @@ def test_settings_reference_matches_code() -> None:
     check_page("settings.md", lines)
 
 
+def format_severity(kind: FindingKind) -> str:
+    return f"`{kind.severity}`, or `critical` if {kind.critical_if}" if kind.critical_if else f"`{kind.severity}`"
+
+
+def format_findings(heading: str, kinds: dict[str, FindingKind]) -> list[str]:
+    """Return a section with a table of findings. A severity that all of them share is stated once."""
+    columns = {
+        "Finding": [format_code(name) for name in kinds],
+        "Severity": [format_severity(kind) for kind in kinds.values()],
+        "Meaning": [kind.meaning for kind in kinds.values()],
+        "Training continues": [kind.training for kind in kinds.values()],
+        "What to do": [kind.action for kind in kinds.values()],
+    }
+    lines = [f"## {heading}", ""]
+    if len(kinds) > 1 and len(set(columns["Severity"])) == 1:
+        lines += [f"The severity of these findings is {columns.pop('Severity')[0]}.", ""]
+    rows = [format_row(*cells) for cells in zip(*columns.values(), strict=True)]
+    return [*lines, format_row(*columns), "|---" * len(columns) + "|", *rows, ""]
+
+
 def test_findings_reference_matches_code() -> None:
     assert set(FINDING_KINDS) == set(SNAPSHOT_BY_FINDING)
-    header = format_row("Finding", "Severity", "Meaning", "Training continues", "Response", "What to do")
-    lines = [header, "|---|---|---|---|---|---|"]
-    for name, kind in FINDING_KINDS.items():
-        severity = f"`{kind.severity}`"
-        if kind.critical_if:
-            severity += f", or `critical` if {kind.critical_if}"
-        lines.append(format_row(f"`{name}`", severity, kind.meaning, kind.training, kind.response.value, kind.action))
+    lines = []
+    for response in Response:
+        heading = "Action is optional" if response is Response.OPTIONAL else response.value
+        kinds = {name: kind for name, kind in FINDING_KINDS.items() if kind.response is response}
+        lines += format_findings(heading, kinds)
     check_page("findings.md", lines)
 
 
