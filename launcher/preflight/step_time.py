@@ -1,7 +1,8 @@
 """Model the time of a failure-free step: compute time, and time spent waiting for gradients.
 
 This is the only model of a step. The plan of a submission uses it, and ``docs/getting-started/lost_time.py`` adds
-failures to it. docs/guides/network.md gives the formula. For Llama 3.1 8B on N nodes, it has these terms:
+failures to it. A step takes ``single-node time * largest share + (bytes / bandwidth - hidden time) + fixed cost``. For
+Llama 3.1 8B on N nodes, these terms are:
 
 - The single-node time is 10.9 s, for 64 samples of 8,192 tokens on eight GPUs.
 - The largest share is the busiest group's fraction of the micro-batches, which is 1 / N if they divide evenly.
@@ -52,8 +53,8 @@ EMBEDDING_FRACTION = 0.065
 NETWORK_HOP_SECONDS = 50e-6
 LOCAL_HOP_SECONDS = 25e-6
 #: Bytes per second per GPU over InfiniBand (80% of the line rate), and per node over Ethernet. Ethernet is CPU-bound
-#: (docs/guides/network.md, "Step time formula"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
-#: GB/s while receiving as much (`python -m benchmarks.exchange --megabits 0 --groups 2`).
+#: because TCP saturates one core for each of 8 ranks, and one core sent 0.9 GB/s while receiving as much
+#: (`python -m benchmarks.exchange --megabits 0 --groups 2`).
 INFINIBAND_GPU_BANDWIDTH = 40e9
 ETHERNET_NODE_BANDWIDTH = 7e9
 #: Bytes that are sent per gradient value, by ``--sums``. float8 adds a scale per 32 values.

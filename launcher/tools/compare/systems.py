@@ -1,4 +1,8 @@
-"""Submit each system's job. Leaving its context stops the job, and a lighthouse that was started for it."""
+"""Submit each system's job. Leaving its context stops the job, and a lighthouse that was started for it.
+
+All systems use NCCL without a fallback, and get the same ``interface``, ``variables`` and allocator settings. The stock
+systems tokenize Python's standard library while they train, so the nodes need no internet access.
+"""
 
 from __future__ import annotations
 

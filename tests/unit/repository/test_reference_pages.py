@@ -146,9 +146,8 @@ def format_findings(heading: str, kinds: dict[str, FindingKind]) -> list[str]:
     columns = {
         "Finding": [format_code(name) for name in kinds],
         "Severity": [format_severity(kind) for kind in kinds.values()],
-        "Meaning": [kind.meaning for kind in kinds.values()],
+        "Meaning": [f"{kind.meaning}. {kind.advice}" if kind.advice else kind.meaning for kind in kinds.values()],
         "Training continues": [kind.training for kind in kinds.values()],
-        "What to do": [kind.action for kind in kinds.values()],
     }
     lines = [f"## {heading}", ""]
     if len(kinds) > 1 and len(set(columns["Severity"])) == 1:
