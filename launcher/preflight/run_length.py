@@ -14,7 +14,14 @@ from typing import Any
 from launcher.checkpoints import on_disk
 from launcher.common.errors import UsageError
 from launcher.config.config_type import JobConfig
-from launcher.config.flag_lists import LENGTH_FIELDS, STEPS_FIELD, TOKENS_FIELD, flags_by_field, flatten_fields
+from launcher.config.flag_lists import (
+    LENGTH_FIELDS,
+    STEPS_FIELD,
+    TOKENS_FIELD,
+    flag_value,
+    flags_by_field,
+    flatten_fields,
+)
 from launcher.data.batches import step_batch_sizes
 from launcher.preflight.batch_size import is_resume
 from launcher.preflight.saved_run import find_resumed_or_replayed_run
@@ -29,7 +36,10 @@ def overridden_budget_flags(config_file: Path, file: Mapping[str, Any], flags: S
     in_file = [name for name in LENGTH_FIELDS if flatten_fields(file).get(name)]
     if len(in_file) > 1:
         raise UsageError(f"{config_file} sets both {STEPS_FIELD} and {TOKENS_FIELD}: remove one of them")
-    lengths = [*in_file, *(name for name in flags_by_field(flags) if name in LENGTH_FIELDS)]
+    by_field = flags_by_field(flags)
+    if TOKENS_FIELD in by_field and STEPS_FIELD not in by_field:  # An unset shell variable must not remove the budget.
+        parse_budget(flag_value(by_field[TOKENS_FIELD]))
+    lengths = [*in_file, *(name for name in by_field if name in LENGTH_FIELDS)]
     is_overridden = TOKENS_FIELD in lengths and lengths[-1] == STEPS_FIELD
     return [f"--{TOKENS_FIELD}="] if is_overridden else []
 

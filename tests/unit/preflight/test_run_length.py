@@ -52,6 +52,13 @@ def test_invalid_budget_is_rejected(text):
         submit(f"--training.tokens={text}")
 
 
+@pytest.mark.parametrize("length", ["steps = 100", "tokens = 6400"])
+def test_empty_budget_from_an_unset_shell_variable_is_rejected(length):
+    write_config(length)
+    with pytest.raises(UsageError, match=r"training\.tokens must be a positive number.*not ''"):
+        submit("--training.tokens", "")
+
+
 @pytest.mark.parametrize("value", ['"6.4K"', "6_400", "6.4e3"])
 def test_torchtitan_parses_a_budget_in_a_file(value, monkeypatch):
     monkeypatch.setattr(titan_config, "parse_job_config", resumes.parse_with_torchtitan)
@@ -171,6 +178,10 @@ def test_replay_keeps_the_steps():
     for replay in submit(replay=run.name), submit(replay=run.name, resume=run.name):
         assert (steps(replay), replay.config.training.tokens) == (200, "")
     assert steps(submit("--training.steps=20", replay=run.name)) == 20
+
+
+def test_replay_of_a_run_without_a_budget_keeps_the_steps():
+    assert steps(submit(replay=saved().name)) == 100
 
 
 @pytest.mark.parametrize(
