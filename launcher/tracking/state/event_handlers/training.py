@@ -211,8 +211,8 @@ def on_validation(state: RunState, group: GroupStatus, event: ValidationEvent) -
     name = str(event.dataset)
     step = int(event.step)
     loss = float(event.loss)
-    if state.from_standalone_logs and state.progress.validation.get(name) == (step, loss):
-        return None  # Each of torchtitan's ranks logs the result, with its own timestamp.
+    if state.progress.validation.get(name) == (step, loss):
+        return None  # Each group reports the result, and so does each of torchtitan's ranks.
     if not state.progress.logged_steps.try_add(event, group.latest_attempt.quorum_id):
         return None
     state.progress.validation[name] = step, loss

@@ -53,6 +53,15 @@ def test_callbacks_of_the_last_step_count_although_another_group_logged_it_first
     assert state.progress.awaiting_callbacks == {0}
 
 
+def test_validation_is_reported_once_although_one_group_is_already_in_the_next_quorum() -> None:
+    state = training_state()
+    state.groups[1].latest_attempt.quorum_id += 1
+    count = state.progress.logged_steps.count
+    for replica in 0, 1:
+        add_event(state, 111.0, "validation", replica, step=20, dataset="web", loss=3.0)
+    assert state.progress.logged_steps.count == count + 1
+
+
 def test_only_the_recent_steps_are_kept() -> None:
     logged = LoggedSteps()
     for step in range(MAX_LOGGED_STEPS + 3):
