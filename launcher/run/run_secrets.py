@@ -67,7 +67,8 @@ def for_display(manifest: Manifest) -> Manifest:
 
 
 def shown_notes(manifest: Manifest) -> tuple[str, ...]:
-    return tuple(SecretHider().shown(manifest.plan_notes))
+    notes = [note.replace("start: warning: ", "warning: ", 1) for note in manifest.plan_notes]
+    return tuple(SecretHider().shown(notes))
 
 
 def shareable_copy(path: Path) -> bytes:

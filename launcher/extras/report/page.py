@@ -33,7 +33,7 @@ from launcher.monitor.display import run_metrics
 from launcher.monitor.display.screen import describe_speed, service_phrases
 from launcher.preflight.summary import Topic
 from launcher.run.manifest import Manifest
-from launcher.run.run_secrets import for_display
+from launcher.run.run_secrets import for_display, shown_notes
 from launcher.tracking.state.incidents import Incident
 from launcher.tracking.state.run_state import RunState
 from launcher.tracking.state.summary import RunSummary
@@ -109,8 +109,8 @@ def render_html(history: RunHistory) -> str:
 def _plan_by_topic(manifest: Manifest) -> dict[str, list[str]]:
     """Group the lines of the plan by their labels."""
     topics: dict[str, list[str]] = {"warning": [], **{topic.value: [] for topic in Topic}, "note": []}
-    for line in (*manifest.plan_lines, *manifest.plan_notes):
-        label, _, text = line.replace("start: warning: ", "warning: ", 1).partition(": ")
+    for line in (*manifest.plan_lines, *shown_notes(manifest)):
+        label, _, text = line.partition(": ")
         if label in topics:
             topics[label].append(text)
         else:
