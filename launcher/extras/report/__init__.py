@@ -4,6 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from launcher.common.errors import UsageError
 from launcher.common.files import write_atomic
 from launcher.extras.report.comparison import render_comparison
 from launcher.extras.report.page import render_html
@@ -14,15 +15,21 @@ __all__ = ["RunHistory", "read_history", "render_html", "write_comparison", "wri
 
 
 def write_report(run: RunDir) -> Path:
-    """Write the report to the run directory if it is writable, or else to the current one."""
-    path = run.report if os.access(run.path, os.W_OK) else Path(f"{run.name}.html")
+    path = _choose_path(run.report, f"{run.name}.html")
     write_atomic(path, render_html(read_history(run)))
     return path
 
 
 def write_comparison(runs: Sequence[RunDir]) -> Path:
-    """Write the comparison to the first run's directory if it is writable, or else to the current one."""
-    first = runs[0]
-    path = first.comparison if os.access(first.path, os.W_OK) else Path(f"{first.name}-comparison.html")
+    path = _choose_path(runs[0].comparison, f"{runs[0].name}-comparison.html")
     write_atomic(path, render_comparison(runs))
     return path
+
+
+def _choose_path(in_run: Path, local_name: str) -> Path:
+    """Return the path in the run directory if that is writable, or else one in the current directory."""
+    if os.access(in_run.parent, os.W_OK):
+        return in_run
+    if os.access(".", os.W_OK):
+        return Path(local_name)
+    raise UsageError(f"cannot write the report here: run `launcher report {in_run.parent}` in a writable directory")

@@ -83,7 +83,7 @@ def test_outputs_find_selects_run_by_name_job_id_or_path_and_defaults_to_latest(
     assert outputs.find(None).name == "tft-7"
     for name in ("tft-9", "9", str(outputs.run_for_array(9).path)):
         assert outputs.find(name).name == "tft-9"
-    with pytest.raises(UsageError, match=r"no run '11'.*tft-9, tft-7"):
+    with pytest.raises(UsageError, match=r"no run '11'.*tft-9, tft-7.*give a path"):
         outputs.find("11")
 
     outputs.run_for_array(9).path.rename(outputs.torchft / "my-best")
