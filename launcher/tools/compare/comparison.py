@@ -120,7 +120,7 @@ def _count_shards(given: Settings, config: JobConfig) -> int:
     if shards < 2:
         raise UsageError(
             "stock torchft exchanges gradients only through FSDP, which needs two data parallel ranks on each node: "
-            "use more GPUs per node, or less model parallelism"
+            "increase --gpus-per-node or --ranks-per-node, or use less model parallelism"
         )
     return shards
 
@@ -135,6 +135,6 @@ def _require_stock_fields(given: Settings) -> None:
             name = f"{section.name}.{field.name}"
             if field.name in file.get(section.name, {}) or any(flag.startswith(f"__{name}") for flag in flags):
                 raise UsageError(
-                    f"stock torchtitan has no {name}: compare configs/llama3.1-8b.toml, and change it with "
+                    f"stock torchtitan has no {name}: remove it, or compare configs/llama3.1-8b.toml with "
                     "torchtitan's own flags, such as --compile.enable --activation_checkpoint.mode=none"
                 )

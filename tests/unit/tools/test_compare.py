@@ -69,8 +69,8 @@ def test_stock_systems_get_the_allocator_and_network_settings_of_the_kit():
     ("settings", "message"),
     [
         ({"config": CONFIGS / "llama3.2-1b.toml"}, "stock torchtitan has no model.sizes"),
-        ({"flags": ["--debug.ordered-sums"]}, "stock torchtitan has no debug.ordered_sums"),
-        ({"gpus_per_node": 1}, "two data parallel ranks on each node"),
+        ({"flags": ["--debug.ordered-sums"]}, "stock torchtitan has no debug.ordered_sums: remove it"),
+        ({"gpus_per_node": 1}, "two data parallel ranks on each node: increase .*--ranks-per-node"),
         ({"container": "image.sif"}, "no script, command or container"),
     ],
 )
