@@ -71,7 +71,7 @@ def test_batch_and_groups_do_not_change_the_budget(replicas):
     run = submit(BUDGET, replicas=replicas, micro_batches_per_group="auto")
     size = run.run.manifest().tokens_per_step
     assert 6400 <= steps(run) * size < 6400 + size
-    assert f"{steps(run)} steps in total reach training.tokens (6.4K)" in run.text
+    assert f"the run reaches training.tokens (6.4K) at step {steps(run)}" in run.text
     assert "as many tokens" not in run.text
 
 
