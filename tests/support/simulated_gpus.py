@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tempfile
 from importlib.metadata import version
 from typing import NoReturn
 
@@ -27,7 +28,9 @@ def prepare_simulated_gpus() -> dict[str, str]:
 
     environment = simulated.environment()
     tests = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/device_tests.py"]
-    result = subprocess.run(tests, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
+    with tempfile.TemporaryDirectory() as folder:  # In the default one, two workers would race to remove old sessions.
+        command = [*tests, "--basetemp", folder]
+        result = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
     if result.returncode:
         fail(result.stdout + result.stderr)
     return environment
