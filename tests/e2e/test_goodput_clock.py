@@ -101,6 +101,9 @@ class TimedRun:
         failures: dict[str, float] = json.loads(output)["failures"]
         print(f"after {after}: clock {expected:.1%}, monitor {failures['goodput']:.1%}")
         assert failures["goodput"] == pytest.approx(expected, abs=TOLERANCE), after
+        if self.run.manifest().is_plain_command:  # Only the command knows its number of ranks.
+            assert failures["gpu_hours"] is None
+            return failures
 
         hours = self.run.manifest().group_size * seconds / 3600  # Each group has one rank, and restarts in place.
         print(f"rank hours: clock {hours:.4f}, monitor {failures['gpu_hours']:.4f}")

@@ -108,8 +108,8 @@ def test_charts_and_job_logs_show_a_lost_group_a_rollback_and_a_resume(
     check_job_log_and_report(first)
 
 
-def line(server: WandbServer, title: str, run: RunDir, writer: str = "controller") -> list[tuple[float, float]]:
-    label = f"{run.name} (small-lr) {writer}"
+def line(server: WandbServer, title: str, run: RunDir, writer: str = "") -> list[tuple[float, float]]:
+    label = f"{run.name} (small-lr) {writer}".rstrip()
     (points,) = [points for (name, _), points in server.lines(title).items() if name == label]
     return points
 

@@ -87,7 +87,7 @@ def _read_settings(saved: SavedRun, state: RunState, fields: Sequence[str]) -> d
     resolved = flatten_fields(manifest.resolved_config)  # It also has the defaults, but older runs lack it.
     return {
         "Replica groups": state.size if manifest.uses_torchft else "none",
-        "Ranks": state.size * manifest.ranks_per_group,
+        "Ranks": "" if manifest.kind.has_own_environment else state.size * manifest.ranks_per_group,
         "Method": manifest.method,
         "Tokens per step": f"{manifest.tokens_per_step:,}" if manifest.tokens_per_step else "",
         "Resumed from": f"{manifest.resumed_run}, step {manifest.initial_step:,}" if manifest.resumed_run else "",

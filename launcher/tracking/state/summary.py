@@ -21,7 +21,7 @@ class RunSummary(NamedTuple):
     steps_per_second: float
     tokens_per_second: float | None
     gpu_hours: float | None
-    """The hours of all ranks from each launch to its exit, or None if the logs show no launches."""
+    """The hours of all ranks from each launch to its exit, or None if the kit did not start the ranks."""
     gpu_hours_lost: float | None
     """The part of ``gpu_hours`` that the healthy run would not have needed for the same steps."""
 
@@ -41,7 +41,8 @@ def summarize(state: RunState, now: float, *, has_ended: bool = False) -> RunSum
     tokens = state.tokens - state.tokens_after(manifest.initial_step)
     gpu_hours = None
     gpu_hours_lost = None
-    if not state.from_standalone_logs:
+    are_ranks_known = not (state.from_standalone_logs or manifest.kind.has_own_environment)
+    if are_ranks_known:
         node_seconds = sum(group.node_seconds(end) for group in state.groups.values())
         gpu_hours = node_seconds * manifest.ranks_per_node / HOUR_SECONDS
         useful_gpu_hours = time.useful_group_seconds * manifest.ranks_per_group / HOUR_SECONDS

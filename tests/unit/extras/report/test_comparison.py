@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from launcher.cli.main import main
-from launcher.extras.report import plots, write_comparison
+from launcher.extras.report import plots, read_history, write_comparison
+from launcher.extras.report.page import render_html
 from launcher.run.directory import RunDir
 from tests.support.html import visible_text
 
@@ -54,6 +55,14 @@ def test_report_of_two_runs_shows_their_figures_and_only_the_settings_that_diffe
     assert "hunter2" not in html
     assert "<script>" not in html
     assert not re.search(r"(src|href)=\"[^#]|url\((?!#)|#0a0b", html), "the page must not load external resources"
+
+
+def test_command_has_no_gpu_hours_because_only_it_knows_its_ranks(recorded_run: RunDir) -> None:
+    command = copy_run(recorded_run, "tft-7", script="srun", python="python3")
+    write_comparison([recorded_run, command])
+    assert visible_text(recorded_run.comparison.read_text()).count(", of which ") == 1
+    assert " hours " in visible_text(render_html(read_history(recorded_run)))
+    assert " hours " not in visible_text(render_html(read_history(command)))
 
 
 def test_losses_of_runs_with_different_batches_share_one_axis_of_tokens(recorded_run: RunDir, plotted: list) -> None:
