@@ -81,4 +81,4 @@ def progress_cells(snapshot: Snapshot, findings: Sequence[Finding]) -> list[str]
     loss = f"{state.progress.loss[1]:.4f}" if state.progress.loss else "-"
     if snapshot.slurm.are_jobs_hidden and "Slurm" in snapshot.read_errors and not snapshot.was_cancelled_in_slurm:
         return ["-", step, loss, UNKNOWN_VERDICT]
-    return [f"{training} of {state.size}", step, loss, judge(snapshot, findings).health.label]
+    return [f"{training} of {state.size}" if training else "-", step, loss, judge(snapshot, findings).health.label]
