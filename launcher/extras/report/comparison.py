@@ -85,9 +85,11 @@ def _differing_settings(runs: Sequence[RunDir], states: Sequence[RunState]) -> d
 def _read_settings(saved: SavedRun, state: RunState, fields: Sequence[str]) -> dict[str, object]:
     manifest = saved.manifest
     resolved = flatten_fields(manifest.resolved_config)  # It also has the defaults, but older runs lack it.
+    sizes = dict.fromkeys([manifest.group_size, state.size])  # They differ after `launcher scale`.
+    ranks = [size * manifest.ranks_per_group for size in sizes]
     return {
-        "Replica groups": state.size if manifest.uses_torchft else "none",
-        "Ranks": "" if manifest.kind.has_own_environment else state.size * manifest.ranks_per_group,
+        "Replica groups": ", finally ".join(map(str, sizes)) if manifest.uses_torchft else "none",
+        "Ranks": "" if manifest.kind.has_own_environment else ", finally ".join(map(str, ranks)),
         "Method": manifest.method,
         "Tokens per step": f"{manifest.tokens_per_step:,}" if manifest.tokens_per_step else "",
         "Resumed from": f"{manifest.resumed_run}, step {manifest.initial_step:,}" if manifest.resumed_run else "",

@@ -57,6 +57,14 @@ def test_report_of_two_runs_shows_their_figures_and_only_the_settings_that_diffe
     assert not re.search(r"(src|href)=\"[^#]|url\((?!#)|#0a0b", html), "the page must not load external resources"
 
 
+def test_scaled_run_shows_its_first_and_final_size(recorded_run: RunDir) -> None:
+    scaled = copy_run(recorded_run, "tft-7")
+    with scaled.events(0).open("a") as file:
+        file.write('{"t":1795183600,"kind":"resize","replicas":5}\n')
+    text = visible_text(write_comparison([recorded_run, scaled]).read_text())
+    assert "Replica groups 2 2, finally 5" in text
+
+
 def test_command_has_no_gpu_hours_because_only_it_knows_its_ranks(recorded_run: RunDir) -> None:
     command = copy_run(recorded_run, "tft-7", script="srun", python="python3")
     write_comparison([recorded_run, command])
