@@ -49,6 +49,9 @@ def test_user_command_gets_submit_shell_environment_without_torchft_or_job_array
     assert (command_env["PATH"], command_env["PYTHONSAFEPATH"]) == ("/usr/bin", "1")
     assert spec.flags == ["train.py", "--name", "0/1"]
 
+    start_env = dict.fromkeys(("LAUNCHER_RUN", "LAUNCHER_SUBMIT_TIME", "LAUNCHER_ARGUMENTS", "LAUNCHER_WORKDIR"), "1")
+    assert start_env.keys() & argv_and_env.command_environment(context, 1, start_env, {}) == {"LAUNCHER_WORKDIR"}
+
     smaller = replace(context, nodes=("w0", "w2"))
     three_node_env = {
         **task_env,
