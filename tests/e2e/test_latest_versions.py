@@ -39,6 +39,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         "e2e/test_local.py::test_local_run_recovers_from_drill_and_saves_on_ctrl_c",
         "e2e/test_local.py::test_pipeline_parallel_weights_are_unaffected_by_killed_rank",
         "train/test_hang_attribution.py",
+        "train/gate/test_patches.py",
         "integration/run/test_wandb_run.py::test_resumed_wandb_run_does_not_log_repeated_steps_again",
     ],
 )

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
+import torch
 
 from launcher.common.network import free_port
 from launcher.common.protocol.exit_causes import Cause
@@ -25,6 +26,8 @@ from tests.support.quorum import lighthouse
 
 pytestmark = pytest.mark.torch
 RANKS = 4
+#: The collectives that have a number before a script's first one. torch 2.13 counts the check of the group's members.
+EARLIER_CALLS = int(torch.__version__ < "2.14")
 
 
 @contextlib.contextmanager
@@ -73,7 +76,7 @@ def test_find_culprit_locates_rank_that_hangs_in_c_with_gil(tmp_path: Path) -> N
             ctypes.PyDLL(None).sleep(600)
         dist.all_reduce(torch.ones(4))
     """
-    expected = "rank 2 on w0 did not enter all_reduce 7"  # The first collective verifies the group's members.
+    expected = f"rank 2 on w0 did not enter all_reduce {EARLIER_CALLS + 6}"
     assert culprit_message(tmp_path, script, expected) == f"{expected}; it is in my_train.py:5"
 
 
@@ -94,7 +97,8 @@ def test_find_culprit_names_rank_in_mismatched_collective(tmp_path: Path) -> Non
         dist.barrier()
     dist.all_reduce(torch.ones(4))
     """
-    expected = "rank 1 on w0 entered broadcast 3 of Float[4] while the others entered all_reduce 3 of Float[4]"
+    call = f"{EARLIER_CALLS + 2} of Float[4]"
+    expected = f"rank 1 on w0 entered broadcast {call} while the others entered all_reduce {call}"
     assert culprit_message(tmp_path, script, expected).startswith(expected)
 
 
