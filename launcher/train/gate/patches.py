@@ -100,10 +100,19 @@ def _protect_group_store(gate: Gate) -> dist.TCPStore | None:
     route_port = open_route(gate, door)
     original = dist.TCPStore.__init__
 
-    def init(store: dist.TCPStore, host_name: str, port: int, *args: Any, **options: Any) -> None:
-        if port == door.port and host_name != ROUTE_HOST:  # A script may use any name for the host, such as localhost.
-            host_name, port = ROUTE_HOST, route_port
-        original(store, host_name, port, *args, **options)
+    def init(
+        store: dist.TCPStore,
+        host_name: str,
+        port: int,
+        world_size: int | None = None,
+        is_master: bool = False,
+        *args: Any,
+        **options: Any,
+    ) -> None:
+        # A script may use any name for the host, such as localhost, and may ask rank 0 to start the store.
+        if port == door.port and host_name != ROUTE_HOST:
+            host_name, port, is_master = ROUTE_HOST, route_port, False
+        original(store, host_name, port, world_size, is_master, *args, **options)
 
     dist.TCPStore.__init__ = init  # type: ignore[method-assign,assignment]
     return server

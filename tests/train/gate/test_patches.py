@@ -58,6 +58,23 @@ def test_ranks_meet_under_any_host_name_after_slurms_signals_and_keep_their_own_
     assert run_in_processes(2, partial(sum_after_signals, free_port())) == [(3, True)] * 2
 
 
+def host_store_on_master_port(port, rank):
+    start_rank(port, rank)
+    is_master = rank == 0
+    positional = dist.TCPStore("127.0.0.1", port, 2, is_master, TIMEOUT)
+    named = dist.TCPStore(host_name="localhost", port=port, world_size=2, is_master=is_master, timeout=TIMEOUT)
+    positional.set(f"rank/{rank}", "here")
+    value = named.get(f"rank/{1 - rank}")
+    named.set(f"done/{rank}", "yes")
+    if is_master:
+        named.wait(["done/1"])
+    return value
+
+
+def test_script_that_hosts_a_store_on_the_master_port_gets_the_groups_store():
+    assert run_in_processes(2, partial(host_store_on_master_port, free_port())) == [b"here"] * 2
+
+
 def call_group_store(trust_local_users, _):
     door = free_port()
     gate = start_rank(door, 0, size=1, trust_local_users=trust_local_users)
