@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from launcher.extras.hooks.saved_files import (
     DCP_METADATA,
+    InterruptedSave,
     SaveRecord,
     file_identity,
     has_optimizer,
@@ -23,7 +24,7 @@ from launcher.extras.hooks.saved_files import (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """What an interrupted save lacks. Each path names the file of a finished save, or one that was cut off."""
+    """What an interrupted save lacks. Each path names the file of an earlier save, or one that was cut off."""
 
     is_complete: bool
     """Whether the save may be passed to the script as its latest checkpoint."""
@@ -35,16 +36,23 @@ class Comparison:
     """The outdated tensor files that the script saves under the same name each time."""
 
 
-def compare(save: SaveRecord, cut_off: Collection[str], finished: Sequence[SaveRecord]) -> Comparison:
+def compare(
+    save: SaveRecord, cut_off: Collection[str], finished: Sequence[SaveRecord], interrupted: Sequence[InterruptedSave]
+) -> Comparison:
     """Compare the intact files of ``save`` with the ``finished`` saves that wrote corresponding files.
 
     Args:
         cut_off: The files that the save began to write, but did not finish.
+        interrupted: The earlier interrupted saves. Without a finished one, they show which files belong together.
     """
     patterns = _patterns(save.all_files)
     related = _most_similar(_patterns([*save.all_files, *cut_off]), save.nodes, finished)
     if not related:
-        return Comparison(is_complete=not cut_off and _is_self_contained(save.files))
+        companions = [other.tensor_files for other in interrupted if patterns & _patterns(other.tensor_files)]
+        return Comparison(
+            is_complete=not cut_off and _is_self_contained(save.files),
+            outdated={file for files in companions for file in files if path_pattern(file) not in patterns},
+        )
 
     closest = min(reversed(related), key=lambda other: len(_lacking_files(save, other)))
     cut_off_parts = {file for file in cut_off if _is_part_of(file, save)}

@@ -163,6 +163,22 @@ def test_weights_of_first_save_without_their_optimizer_state_stop(script: Hooked
     assert_stops(script, loading("model.pt", optimizer_step=optimizer_step), "model.pt", "optimizer state")
 
 
+@pytest.mark.parametrize("order", [1, -1], ids=["the model first", "the optimizer first"])
+def test_files_of_two_interrupted_saves_stop_although_no_save_has_finished(script: HookedScript, order: int) -> None:
+    first, dies, second = IN_PLACE[::order]
+    killed_in_first_save(script, [first, second, dies])
+    killed_in_first_save(script, [first, dies, second])
+    assert_stops(script, loading("model.pt", "optimizer.pt", optimizer_step=5), "model.pt", "optimizer.pt")
+
+
+def test_script_may_fall_back_on_an_earlier_interrupted_save_that_has_all_files(script: HookedScript) -> None:
+    folder, model, dies, optimizer = IN_FOLDERS
+    killed_in_first_save(script, [line.replace("{step}", "2") for line in (folder, model, optimizer, dies)])
+    killed_in_first_save(script, IN_FOLDERS)
+    _, names = INNOCENT["a fallback"]
+    assert script.start(loading(*names, optimizer_step=5)) == 0, script.output
+
+
 # -- Attempts that do not resume ---------------------------------------------------------------------
 
 ONE_FILE = saving(save(MODEL, "model.pt"))
