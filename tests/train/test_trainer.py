@@ -18,6 +18,7 @@ from launcher.common.protocol.exit_causes import RankExit
 from launcher.train.runtime.debug_server import handle_profile_request
 from launcher.train.runtime.device_checks import require_driver, require_supported_gpu
 from launcher.train.runtime.import_patches import prepare_device, skip_compile_on_cpu, stub_modules
+from tests.support.gates import create_key
 from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -118,6 +119,7 @@ def test_rank_exits_successfully_although_its_stdout_is_on_full_disk(tmp_path: P
     program = "from launcher.train import rank; rank.run('prints', [])"
     single_rank = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     env = {**os.environ, **single_rank, "TFT_RANKS": str(tmp_path), "PYTHONPATH": f"{tmp_path}:{REPOSITORY}"}
+    env["TFT_KEY_FILE"] = create_key(tmp_path)
     with open("/dev/full", "w") as full:
         result = subprocess.run([sys.executable, "-c", program], env=env, stdout=full, timeout=100, check=False)
     assert result.returncode == 0
