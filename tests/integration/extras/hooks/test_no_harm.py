@@ -109,6 +109,10 @@ def test_hooks_lose_no_files_in_random_scripts(first: int, count: int) -> None:
     try_scripts(first, count)
 
 
+def test_launcher_that_is_killed_while_it_resolves_a_save_of_two_ranks_causes_no_stop() -> None:
+    try_scripts(1989, 1, "--ranks", "2")
+
+
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("first", "count"), [(151, 5), pytest.param(156, 45, marks=pytest.mark.release)])
 def test_hooks_lose_no_files_on_nfs(first: int, count: int) -> None:
