@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -122,3 +123,13 @@ def test_make_changes_the_environment_only_if_no_run_uses_it(clone, arguments, h
 
     has_changed = (clone / "installed").exists() or not (clone / ".env").exists()
     assert (bool(result.returncode), has_changed) == (is_rejected, not is_rejected), result.stderr
+
+
+def test_make_prints_no_traceback_for_an_environment_without_packages(clone):
+    shutil.rmtree(clone / ".env", ignore_errors=True)
+    venv.create(clone / ".env", symlinks=True)
+    (clone / "launcher").symlink_to(REPOSITORY / "launcher")
+
+    result = make(clone, "clean")
+
+    assert (result.returncode, result.stderr) == (0, "")
