@@ -109,7 +109,7 @@ def _protect_group_store(gate: Gate) -> dist.TCPStore | None:
         *args: Any,
         **options: Any,
     ) -> None:
-        # A script may use any name for the host, such as localhost, and may ask rank 0 to start the store.
+        # A script may use any name for the host, such as localhost, and may start the store on rank 0.
         if port == door.port and host_name != ROUTE_HOST:
             host_name, port, is_master = ROUTE_HOST, route_port, False
         original(store, host_name, port, world_size, is_master, *args, **options)
