@@ -45,15 +45,13 @@ run_tests() {
 }
 
 make_root() {
-    local library=/usr/lib/x86_64-linux-gnu/libmariadb.so.3
     rm -rf "$root.new"
     mkdir -p "$chroots"
     unshare --mount debootstrap --variant=minbase --include="$packages" "$release" "$root.new" ${MIRROR:+"$MIRROR"}
     # With trixie's MariaDB client library (11.8.9), slurmdbd fails at its first query (error 5027). Debian 12's works.
-    if [ -e "$library" ]; then
-        cp -L "$library" "$root.new/usr/local/lib/"
-        chroot "$root.new" ldconfig
-    fi
+    # `make slurm` installs it.
+    cp -L /usr/lib/x86_64-linux-gnu/libmariadb.so.3 "$root.new/usr/local/lib/"
+    chroot "$root.new" ldconfig
     rm -rf --one-file-system "$root"
     mv "$root.new" "$root"
 }
