@@ -304,7 +304,7 @@ def parse_fields(record: str) -> dict[str, str]:
     The first occurrence of a name counts. A later one belongs to free text, or to another part of a heterogeneous job.
     """
     # These values may contain spaces, and extend to the end of the line.
-    words = re.findall(r"(?:JobName|Comment|Command|WorkDir)=.*|\S+", record)
+    words = re.findall(r"(?:JobName|Comment|Command|SubmitLine|WorkDir)=.*|\S+", record)
     fields: dict[str, str] = {}
     for word in words:
         name, _, value = word.partition("=")

@@ -162,10 +162,11 @@ def test_corrected_config_applies_and_a_task_with_another_learning_rate_exits(st
 
 
 def test_sweep_over_one_file_trains_only_its_last_job(start_cluster: StartCluster) -> None:
-    cluster = start_cluster(1, trainer=True, accounting=False)
+    cluster = start_cluster(1, trainer=True)
     command = "sbatch --parsable --hold -N 1 llama3.1-8b-pretraining.sh ~/mine.toml --training.steps 2"
     edit = 'sed "s/^lr = .*/lr = $lr/" outputs/tiny.toml >~/mine.toml'
     jobs = cluster.run(f"unset TFT_CONFIG; for lr in 1e-3 2e-3 3e-3; do {edit}; {command}; done").split()
+    eventually(lambda: cluster.run(f"sacct --noheader --jobs={jobs[-1]}"), 60, "the accounting has the jobs")
     cluster.run(f"scontrol release {','.join(jobs)}")
     eventually(lambda: not cluster.queue(), 240, "the jobs end", 2)
 

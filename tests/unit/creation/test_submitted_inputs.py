@@ -29,7 +29,13 @@ def is_stopped(fake_run, *, edited_after=10, twin_after=11, twin=f"60|1|{COMMAND
     twin_time = time.strftime("%FT%T", time.localtime(submitted_at + twin_after))
     script = details.get("script", SHIPPED)
     fake_run.on("squeue", out=f"50|0|{own}\n{twin}\n", code=details.get("code", 0))
-    fake_run.on("scontrol", "show", "job", out=f"JobId=60 SubmitTime={twin_time}")
+    for job, arguments in [("50_0", "a.toml"), ("60", details.get("twin_arguments", "a.toml"))]:
+        line = f"sbatch -J name-{job} ./job.sh {arguments}"
+        source = details.get("submit_line_in")
+        record = f"JobId={job} SubmitTime={twin_time}\n Command=/clone/job.sh\n"
+        fake_run.on("scontrol", "show", "job", job, out=record + f" SubmitLine={line}\n" * (source == "scontrol"))
+        query = ["sacct", "--noheader", "--parsable2", "--allocations", "--format=SubmitLine", f"--jobs={job}"]
+        fake_run.on(*query, out=f"{line}\n{line}\n", code=int(source != "sacct"))
     fake_run.on("scontrol", "write", "batch_script", "50_0", out=script)
     fake_run.on("scontrol", "write", "batch_script", "60", out=details.get("twin_script", script))
     env = TASK | details.get("env", {})
@@ -40,13 +46,19 @@ def is_stopped(fake_run, *, edited_after=10, twin_after=11, twin=f"60|1|{COMMAND
     return False
 
 
+AT_ONCE = {"edited_after": 0, "twin_after": 0}
+#: Slurm 24.11 and 26.05 do not list a job script's arguments in the queue.
+HIDDEN = {"own": "gpu 1 /clone|job.sh", "twin": "60|1|gpu 1 /clone|job.sh"}
+OTHER_FLAGS = {**HIDDEN, "twin_arguments": "a.toml --optimizer.lr 1"}
 SWEEPS = {
     "by hand": {},
-    "in a loop": {"edited_after": 0, "twin_after": 0},
+    "in a loop": AT_ONCE,
+    "in a loop, with the arguments in sacct": {**AT_ONCE, **HIDDEN, "submit_line_in": "sacct"},
+    "in a loop, with the arguments in scontrol": {**AT_ONCE, **HIDDEN, "submit_line_in": "scontrol"},
+    "by hand, with arguments that Slurm hides": HIDDEN,
     "with a variable": {"env": {"TFT_EXTRA_ARGS": "--training.steps 5"}},
     "with an edited job script": {"script": f"module load cuda\n{SHIPPED}"},
 }
-AT_ONCE = {"edited_after": 0, "twin_after": 0}
 INNOCENT = {
     "no edit": {"edited_after": -5},
     "a correction for the only job": {"twin": ""},
@@ -57,7 +69,9 @@ INNOCENT = {
     "a sweep by job script": {"twin_script": f"export NCCL_ALGO=Ring\n{SHIPPED}"},
     "a sweep by variables": {**AT_ONCE, "env": {"TFT_EXTRA_ARGS": "--optimizer.lr 1"}},
     "a sweep by the job script's variables": {**AT_ONCE, "script": f'set -- --debug.seed "$SEED"\n{SHIPPED}'},
-    "a sweep by flags that Slurm hides": {**AT_ONCE, "own": "gpu 1 /clone|job.sh", "twin": "60|1|gpu 1 /clone|job.sh"},
+    "a sweep by flags that Slurm hides": {**AT_ONCE, **OTHER_FLAGS},
+    "a correction in a sweep by flags in sacct": {**OTHER_FLAGS, "submit_line_in": "sacct"},
+    "a correction in a sweep by flags in scontrol": {**OTHER_FLAGS, "submit_line_in": "scontrol"},
     "a failed query": {"code": 1},
 }
 
