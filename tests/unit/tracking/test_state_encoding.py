@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections import defaultdict
+from pprint import pformat
 
 import pytest
 
@@ -29,7 +30,7 @@ def test_state_with_any_finding_is_restored(finding):
 def test_restored_state_is_equal_and_shares_its_incidents(recorded_run):
     state = load_run_state(recorded_run)
     restored = round_trip(state)
-    assert repr(restored) == repr(state)
+    assert pformat(restored, width=1) == pformat(state, width=1)  # Unlike repr, this sorts sets.
     assert restored.last_incident[1] is restored.incidents[-1]
 
 
