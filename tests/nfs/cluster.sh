@@ -55,7 +55,7 @@ up() {
     [ -d outputs/assets/debug ] || .env/bin/python -m launcher assets --debug >/dev/null
     .env/bin/python -m compileall -q "$dir/home/alice/kit/launcher" # This is much slower in a guest.
     mkdir -p "$dir"/home/alice/kit/outputs/{assets,torchft/.slurm}
-    cp -rL outputs/assets/debug* "$dir/home/alice/kit/outputs/assets"
+    cp -RL outputs/assets/debug* "$dir/home/alice/kit/outputs/assets"
     cat >"$dir/home/alice/.profile" <<-END
 		cd ~/kit && source .env/bin/activate
 		export TFT_CONFIG=configs/debug-cpu.toml TFT_DEVICE=cpu TFT_RANKS_PER_NODE=1

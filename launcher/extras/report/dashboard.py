@@ -101,7 +101,7 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
     except ModuleNotFoundError as error:
         raise KitError(f"{error.name} is not installed; run `pip install wandb wandb-workspaces`") from error
 
-    # Works around: wandb-workspaces 0.4.13 drops the path of the app's URL, both in `url` and in the link it prints.
+    # Works around: before 0.5, wandb-workspaces drops the path of the app's URL in `url` and in the link it prints.
     try:
         with mock.patch.object(wandb, "termlog"):
             workspace.save()
