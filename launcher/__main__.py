@@ -43,10 +43,7 @@ def load_clone() -> None:
 
 def main() -> None:
     if sys.version_info < (3, 11):  # noqa: UP036 - an older conda environment may be active
-        sys.exit(
-            f"error: {sys.executable} is too old; Python 3.11 to 3.13 is required. "
-            "In a clone, run `source .env/bin/activate`"
-        )
+        sys.exit(f"error: {sys.executable} is older than Python 3.11. In a clone, run `source .env/bin/activate`")
     try:
         from launcher.cli.main import main as run
 

@@ -8,7 +8,6 @@
 
 import importlib.metadata
 import os
-import platform
 import re
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from launcher.common.package_copy import RUNNING_COPY, START_FILE
+from launcher.common.torchft_builds import why_unavailable
 
 #: Packages that the ranks need, by import name. The rest of requirements.txt is needed only on the login node.
 REQUIRED_PACKAGES = {
@@ -90,8 +90,8 @@ def fail(message: str) -> NoReturn:
 
 def create_venv() -> None:
     """Recreate the virtual environment with the packages that the image lacks."""
-    if platform.machine() != "x86_64":
-        fail(f"torchft is not available for this node's architecture ({platform.machine()}); use x86-64 nodes")
+    if problem := why_unavailable():
+        fail(problem)
     if find_spec("torch") is None:
         fail(f"this image has no torch; use another image, such as {EXAMPLE_IMAGE}")
     check_torch()

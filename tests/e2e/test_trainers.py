@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ TITAN = TRAINERS / "titan_with_hashes.py"
 def torchrun(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The torchrun of an environment with the latest transformers, accelerate and lightning."""
     program = create_torch_env(tmp_path_factory.mktemp("trainers") / "env")
-    pip = ["pip", f"--python={program.with_name('python')}", "install", "--quiet"]
+    pip = [sys.executable, "-m", "pip", f"--python={program.with_name('python')}", "install", "--quiet"]
     with host_network():
         subprocess.run([*pip, "transformers", "accelerate", "lightning"], check=True, timeout=900)
     return program

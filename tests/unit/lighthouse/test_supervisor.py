@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
@@ -48,6 +49,14 @@ def poll_until(poll: Callable[[], None], condition: Callable[[], bool]) -> bool:
 
 
 # -- the server ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("python", "advice"), [((3, 13), "pip install"), ((3, 14), "an environment with Python 3.13")])
+def test_missing_torchft_gets_the_pip_command_only_if_it_has_a_wheel(folder, monkeypatch, python, advice):
+    monkeypatch.setattr(supervisor, "find_native_module", lambda: "")
+    monkeypatch.setattr("launcher.common.torchft_builds.sys", SimpleNamespace(version_info=python))
+    with pytest.raises(UsageError, match=advice):
+        make_supervisor(folder).run()
 
 
 @pytest.mark.parametrize(

@@ -150,11 +150,13 @@ def test_save_that_raises_keeps_old_file_and_only_successful_retry_is_recorded(
 ) -> None:
     """A successful retry by the script is recorded."""
     code = f"""
+import pickle
+
 def save(step):
     for value in ([lambda: 0, step][:{tries}] if step == 4 else [step]):
         try:
             torch.save({{"weight": torch.Weight(value)}}, "model.pt")
-        except AttributeError:
+        except (AttributeError, pickle.PicklingError):  # The latter from Python 3.14 on.
             pass
 """
     assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
