@@ -206,5 +206,9 @@ def test_only_the_command_itself_shows_its_argument_unless_the_user_gives_it_to_
     (cluster.home / "seen").unlink()
     cluster.run(f"TFT_PYTHON=$(which python) sbatch --wait --array=0 {SCRIPT_JOB} {command}", timeout=200)
     assert (cluster.home / "seen").read_text() == f"{MARKER}-argument"
-    assert MARKER in shown_by_slurm(cluster)
+    # Slurm 22.05 and 26.05 show the arguments of any job script, while 24.11 does not.
+    cluster.put("plain.sh", "#!/bin/sh\n")
+    cluster.run("sbatch --wait --output /dev/null ~/plain.sh plain-argument", timeout=200)
+    shown = shown_by_slurm(cluster)
+    assert (MARKER in shown) == ("plain-argument" in shown)
     check_files(cluster)
