@@ -125,6 +125,17 @@ def test_make_changes_the_environment_only_if_no_run_uses_it(clone, arguments, h
     assert (bool(result.returncode), has_changed) == (is_rejected, not is_rejected), result.stderr
 
 
+def test_make_setup_finds_a_python_that_pyenv_hides_inside_the_clone(clone):
+    (clone / ".python-version").write_text("3.13\n")
+    for name in ("python3", "python3.13", "python3.11"):
+        write_script(clone / "programs" / name, "exit 127")
+    write_script(clone / "programs/python3.12", f'[ ! -e .python-version ] && exec {sys.executable} "$@"')
+
+    result = make(clone, "--dry-run", "--always-make", ".env/.installed")
+
+    assert f"{sys.executable} -m venv --clear .env" in result.stdout
+
+
 def test_make_prints_no_traceback_for_an_environment_without_packages(clone):
     shutil.rmtree(clone / ".env", ignore_errors=True)
     venv.create(clone / ".env", symlinks=True)
