@@ -53,8 +53,8 @@ def latest_python(tmp_path_factory):
     if not shutil.which(LATEST_PYTHON):
         skip_for_lack_of(f"{LATEST_PYTHON} in PATH")
     folder = tmp_path_factory.mktemp("control")
-    # tests/conftest.py patches tyro.
-    yield install(folder, LATEST_PYTHON, "control", "torch", "transformers", "accelerate", "wandb", "tyro")
+    packages = "torch", "transformers", "accelerate", "wandb", "wandb-workspaces"
+    yield install(folder, LATEST_PYTHON, "control", *packages, "tyro")  # tests/conftest.py patches tyro.
     shutil.rmtree(folder)
 
 
