@@ -3,7 +3,7 @@
 import platform
 import sys
 
-#: The newest Python for which the pinned nightly has a wheel. It has no source distribution.
+#: The latest Python for which the pinned nightly has a wheel. It has no source distribution.
 NEWEST_PYTHON = 3, 13
 
 
