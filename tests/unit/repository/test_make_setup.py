@@ -129,11 +129,14 @@ def test_make_setup_finds_a_python_that_pyenv_hides_inside_the_clone(clone):
     (clone / ".python-version").write_text("3.13\n")
     for name in ("python3", "python3.13", "python3.11"):
         write_script(clone / "programs" / name, "exit 127")
-    write_script(clone / "programs/python3.12", f'[ ! -e .python-version ] && exec {sys.executable} "$@"')
+    python = clone / "my versions" / "python"
+    python.parent.mkdir()
+    python.symlink_to(sys.executable)
+    write_script(clone / "programs/python3.12", f'[ ! -e .python-version ] && exec "{python}" "$@"')
 
     result = make(clone, "--dry-run", "--always-make", ".env/.installed")
 
-    assert f"{sys.executable} -m venv --clear .env" in result.stdout
+    assert f"'{python}' -m venv --clear .env" in result.stdout
 
 
 def test_make_prints_no_traceback_for_an_environment_without_packages(clone):
