@@ -19,7 +19,7 @@ startup.configure_interpreter()
 from typing import TYPE_CHECKING  # noqa: E402
 
 __all__ = ["KitError", "Run", "UsageError", "find", "submit"]
-__version__ = "2.0.0.dev0"  # The package metadata also reads the version from here.
+__version__ = "2.0.0"  # The package metadata also reads the version from here.
 
 if TYPE_CHECKING:
     from launcher.common.errors import KitError, UsageError
