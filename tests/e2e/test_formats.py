@@ -10,6 +10,7 @@ three sizes. The sample of format 4 has two replica groups, a copied module and 
 
 ``1.15.0.tar.xz`` contains three runs that version 1.15.0 stored on Slurm, without their copies of the kit: a plain
 sbatch with arguments, a conventional job on two nodes, and a submitted run with ``--trainer torchtitan``.
+``2.0.0.tar.xz`` contains the first two kinds and a compiled run, from torch 2.13. Zeros replace their keys.
 """
 
 from __future__ import annotations
@@ -28,9 +29,12 @@ from tests.support.workspace import Terminal, Workspace
 #: weights, optimizer, learning rate and data position.
 NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724], "3": [3.69700, 3.72449], "4": [3.73077, 3.62756]}
 NEXT_LOSSES_BY_RUN = {
-    "tft-51551214": [3.63710, 3.56780],
-    "tft-51551215": [3.73077, 3.62756],
-    "tft-51551217": [3.89803, 3.59577],
+    ("1.15.0", "tft-51551214"): [3.63710, 3.56780],
+    ("1.15.0", "tft-51551215"): [3.73077, 3.62756],
+    ("1.15.0", "tft-51551217"): [3.89803, 3.59577],
+    ("2.0.0", "tft-54375619"): [3.63710, 3.56780],
+    ("2.0.0", "tft-54375621"): [3.59191, 3.54425],
+    ("2.0.0", "tft-54375622"): [3.73077, 3.62756],
 }
 
 
@@ -66,10 +70,10 @@ def test_run_of_released_version_resumes_with_expected_losses(format_name, old_w
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("format_name", ["1.15.0"])
-@pytest.mark.parametrize("run", NEXT_LOSSES_BY_RUN)
-def test_slurm_run_of_released_version_resumes_with_expected_losses(run, old_workspace, tmp_path):
-    assert open_and_resume(old_workspace, run, tmp_path) == pytest.approx(NEXT_LOSSES_BY_RUN[run], rel=1e-4)
+@pytest.mark.parametrize(("format_name", "run"), NEXT_LOSSES_BY_RUN)
+def test_slurm_run_of_released_version_resumes_with_expected_losses(format_name, run, old_workspace, tmp_path):
+    expected = NEXT_LOSSES_BY_RUN[format_name, run]
+    assert open_and_resume(old_workspace, run, tmp_path) == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.parametrize("format_name", ["1.15.0"])
