@@ -12,10 +12,10 @@ import traceback
 from types import ModuleType
 
 from launcher.common.package_copy import PACKAGE_DIR
-from launcher.config.recipes import TITAN4_DIR
+from launcher.config.recipes import TORCHTITAN_DIR
 
 #: The directories of the standard library, the kit and torchtitan 0.4, and the names of those with other packages.
-INSTALLED_PREFIXES = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), PACKAGE_DIR, TITAN4_DIR))
+INSTALLED_PREFIXES = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), PACKAGE_DIR, TORCHTITAN_DIR))
 INSTALLED_DIR_NAMES = ("/site-packages/", "/dist-packages/")
 #: Packages that have the same contents on the login node and on the compute nodes.
 COMMON_PACKAGES = {"launcher", "torch", "torchft", "torchtitan", "tyro", *sys.stdlib_module_names}

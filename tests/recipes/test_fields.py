@@ -47,7 +47,7 @@ def test_every_torchtitan_config_field_has_exactly_one_support_category(titan: A
     """If this fails after a torchtitan upgrade, check whether `titan4/` supports the new field."""
     from torchtitan.trainer import Trainer
 
-    from launcher.train.extras.titan4.fields import IGNORED_FIELDS, MIRRORED_FIELDS, UNSUPPORTED_FIELDS
+    from launcher.train.extras.recipes.fields import IGNORED_FIELDS, MIRRORED_FIELDS, UNSUPPORTED_FIELDS
 
     engine_fields = [
         f"{section}.{name}".lstrip(".") for section, text in ENGINE_FIELDS.items() for name in text.split()

@@ -28,7 +28,7 @@ def test_model_check_accepts_torchtitan_recipe_and_counts_its_parameters():
 def test_model_check_of_recipe_reports_same_tensor_shapes_as_checkpoint(
     titan: Any, recipe: str, tmp_path: Path
 ) -> None:
-    from launcher.train.extras.titan4.recipe_rules import check_model
+    from launcher.train.extras.recipes.recipe_rules import check_model
 
     write_tokens(tmp_path / "tokens", range(200))
     arguments = recipe_flags(f"{RECIPES}.{recipe}", f"--training.dataset_path={tmp_path}")

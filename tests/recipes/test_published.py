@@ -24,7 +24,7 @@ def float32_only(titan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
     from torchtitan.models.common.attention import attention
 
-    from launcher.train.extras.titan4 import cpu_fallbacks
+    from launcher.train.extras.recipes import cpu_fallbacks
 
     monkeypatch.setattr(attention, "torch", cpu_fallbacks.FLOAT32_TORCH)
     monkeypatch.setattr(torch.Tensor, "bfloat16", torch.Tensor.float)
@@ -63,7 +63,7 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     from huggingface_hub import save_torch_state_dict
     from transformers import AutoModelForCausalLM
 
-    from launcher.train.extras.titan4 import hf_weights
+    from launcher.train.extras.recipes import hf_weights
     from launcher.train.gradients.shards import local_shard
 
     write_tokens(tmp_path / "tokens", range(200))
@@ -122,7 +122,7 @@ def test_export_families_table_covers_exactly_torchtitan_models_with_state_dict_
     """If torchtitan adds an adapter, its model may become exportable."""
     from torchtitan import models
 
-    from launcher.train.extras.titan4.hf_configs import FAMILIES
+    from launcher.train.extras.recipes.hf_configs import FAMILIES
 
     adapted_models = {
         name

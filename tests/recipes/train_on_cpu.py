@@ -24,7 +24,7 @@ def tiny_llama() -> Any:
     from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
     from examples.torchft_recipes import fault_tolerant
-    from launcher.train.extras.titan4 import cpu_fallbacks
+    from launcher.train.extras.recipes import cpu_fallbacks
 
     recipe = llama3_debugmodel(32)
     recipe.model.layers = recipe.model.layers[:1]

@@ -34,10 +34,10 @@ def test_toml_config_is_rejected_before_submission_if_pythonpath_has_a_later_tor
 def test_recipe_is_rejected_after_an_upgrade_of_its_torchtitan(tmp_path, monkeypatch):
     for version in ("0.4.0", "0.5.0"):
         install(tmp_path, version)
-    monkeypatch.setattr(recipes, "TITAN4_DIR", tmp_path)
+    monkeypatch.setattr(recipes, "TORCHTITAN_DIR", tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     with pytest.raises(RankExit, match=r"recipes need torchtitan 0\.4, but .* contains 0\.5\.0"):
-        trainer.load_titan4("cpu")
+        trainer.load_recipe_adapter("cpu")
 
 
 def test_example_for_torchtitans_own_program_names_its_version_before_an_import_fails(tmp_path, monkeypatch):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
 from typing import Any
 
+from torchtitan.models.common.rope import Llama3ScalingConfig, YaRNScalingConfig
+
 HfConfig = dict[str, Any]
-#: The ``window_size`` of plain causal attention.
-NO_WINDOW = (-1, 0)
 
 
 def build_hf_config(model: Any) -> HfConfig:
@@ -33,13 +34,13 @@ def find_omitted_settings(model: Any) -> Iterator[str]:
         return
 
     is_llama = family == "Llama3Model"
-    if first_rope.scaling not in (("none", "llama") if is_llama else ("none",)):
-        yield f"{first_rope.scaling} scaling"
+    if first_rope.scaling and not (is_llama and isinstance(first_rope.scaling, Llama3ScalingConfig)):
+        yield type(first_rope.scaling).__name__
     if first_rope._owner.__name__ != ("ComplexRoPE" if is_llama else "CosSinRoPE"):
         yield first_rope._owner.__name__
     if any((attention.qk_norm is None) != is_llama for attention in attentions):
         yield "the change to qk_norm"
-    if any(getattr(attention.inner_attention, "window_size", NO_WINDOW) != NO_WINDOW for attention in attentions):
+    if any(not attention.inner_attention.is_full_attention for attention in attentions):
         yield "the attention's window_size"
     dense = [layer.feed_forward for layer in model.layers if hasattr(layer.feed_forward, "w13")]
     yield from sorted({each.activation_fn._owner.__name__ for each in dense} - {"SwiGLU"})
@@ -64,20 +65,14 @@ def _attention_head_config(model: Any) -> HfConfig:
 
 def _llama_config(model: Any) -> HfConfig:
     rope = model.layers[0].attention.rope
-    scaling = {
-        "rope_type": "llama3",
-        "factor": rope.scaling_factor,
-        "low_freq_factor": rope.low_freq_factor,
-        "high_freq_factor": rope.high_freq_factor,
-        "original_max_position_embeddings": rope.original_max_position_embeddings,
-    }
+    is_scaled = isinstance(rope.scaling, Llama3ScalingConfig)
     return {
         "architectures": ["LlamaForCausalLM"],
         "model_type": "llama",
         "intermediate_size": model.layers[0].feed_forward.w13.out_features,
         **_attention_head_config(model),
         "rope_theta": float(rope.theta),
-        "rope_scaling": scaling if rope.scaling == "llama" else None,
+        "rope_scaling": {"rope_type": "llama3", **asdict(rope.scaling)} if is_scaled else None,
     }
 
 
@@ -102,6 +97,17 @@ def _qwen3_config(model: Any) -> HfConfig:
     }
 
 
+def _yarn_config(scaling: Any) -> HfConfig:
+    return {
+        "rope_type": "yarn",
+        "factor": float(scaling.factor),
+        "beta_fast": scaling.beta_fast,
+        "beta_slow": scaling.beta_slow,
+        "truncate": scaling.truncate,
+        "original_max_position_embeddings": scaling.original_seq_len,
+    }
+
+
 def _deepseek_v3_config(model: Any) -> HfConfig:
     """Describe DeepSeek-V3, assuming that dense layers come first and an MoE layer exists."""
     attention = model.layers[0].attention
@@ -109,16 +115,8 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
     dense = [layer.feed_forward for layer in model.layers if hasattr(layer.feed_forward, "w13")]
     (experts, *_) = (layer.feed_forward for layer in model.layers if not hasattr(layer.feed_forward, "w13"))
     width = experts.routed_experts.w13.out_features
-    scaling = {
-        "rope_type": "yarn",
-        "factor": rope.rope_factor,
-        "beta_fast": rope.beta_fast,
-        "beta_slow": rope.beta_slow,
-        "mscale": attention.mscale,
-        "mscale_all_dim": attention.mscale,
-        "original_max_position_embeddings": rope.original_seq_len,
-    }
-    is_scaled = rope.scaling == "yarn" and rope.rope_factor > 1
+    is_scaled = isinstance(rope.scaling, YaRNScalingConfig) and rope.scaling.factor > 1
+    mscale = {"mscale": attention.mscale, "mscale_all_dim": attention.mscale}
     dense_width = dense[0].w13.out_features if dense else width
     query_rank = attention.q_lora_rank or None
     return {
@@ -141,7 +139,7 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
         "n_group": experts.router.num_expert_groups or 1,
         "topk_group": experts.router.num_limited_groups or 1,
         "rope_theta": float(rope.theta),
-        "rope_scaling": scaling if is_scaled else None,
+        "rope_scaling": _yarn_config(rope.scaling) | mscale if is_scaled else None,
     }
 
 
@@ -151,14 +149,7 @@ def _gpt_oss_config(model: Any) -> HfConfig:
     experts = model.layers[0].feed_forward
     activation = experts.routed_experts.activation_fn
     windows = [layer.attention.sliding_window_size for layer in model.layers]
-    scaling = {
-        "rope_type": "yarn",
-        "factor": float(rope.rope_factor),
-        "beta_fast": rope.beta_fast,
-        "beta_slow": rope.beta_slow,
-        "truncate": rope.truncate,
-        "original_max_position_embeddings": rope.original_seq_len,
-    }
+    is_scaled = isinstance(rope.scaling, YaRNScalingConfig)
     return {
         "architectures": ["GptOssForCausalLM"],
         "model_type": "gpt_oss",
@@ -166,12 +157,12 @@ def _gpt_oss_config(model: Any) -> HfConfig:
         "intermediate_size": experts.routed_experts.w13.out_features,
         "num_local_experts": experts.num_experts,
         "num_experts_per_tok": experts.router.top_k,
-        "swiglu_alpha": activation.swiglu_alpha,
-        "swiglu_limit": activation.swiglu_limit,
+        "swiglu_alpha": activation.alpha,
+        "swiglu_limit": activation.limit,
         "sliding_window": next(filter(None, windows), None),
         "layer_types": ["sliding_attention" if window else "full_attention" for window in windows],
         "rope_theta": float(rope.theta),
-        "rope_scaling": scaling if rope.scaling == "yarn" else {"rope_type": "default"},
+        "rope_scaling": _yarn_config(rope.scaling) if is_scaled else {"rope_type": "default"},
     }
 
 

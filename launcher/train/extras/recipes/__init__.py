@@ -4,10 +4,10 @@ For a recipe, `launcher.train.trainer` uses this package instead of `launcher.tr
 settings as a run with a TOML file.
 """
 
-from launcher.train.extras.titan4.hf_weights import convert_to_hf
-from launcher.train.extras.titan4.recipe_metrics import TitanMetrics
-from launcher.train.extras.titan4.recipe_model import TitanModel
-from launcher.train.extras.titan4.recipe_settings import build_tokenizer, count_parameters, load_config
+from launcher.train.extras.recipes.hf_weights import convert_to_hf
+from launcher.train.extras.recipes.recipe_metrics import TitanMetrics
+from launcher.train.extras.recipes.recipe_model import TitanModel
+from launcher.train.extras.recipes.recipe_settings import build_tokenizer, count_parameters, load_config
 from launcher.train.titan_adapter import TitanAdapter
 
 ADAPTER = TitanAdapter(load_config, TitanModel, TitanMetrics, build_tokenizer, count_parameters, convert_to_hf)

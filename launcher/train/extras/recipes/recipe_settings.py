@@ -24,8 +24,8 @@ from torchtitan.tools.utils import device_type
 
 from launcher.config import titan_config
 from launcher.config.config_type import JobConfig
-from launcher.config.recipes import titan4_version
-from launcher.train.extras.titan4 import fields
+from launcher.config.recipes import torchtitan_version
+from launcher.train.extras.recipes import fields
 from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
 from launcher.train.runtime.rank_signature import note_imported_code, note_version
 
@@ -55,7 +55,7 @@ def load_config(flags: Sequence[str]) -> Any:
     _copy_recipe_to_config(config, recipe)
     _copy_config_to_recipe(recipe, config)
     if device_type == "cpu":
-        from launcher.train.extras.titan4 import cpu_fallbacks
+        from launcher.train.extras.recipes import cpu_fallbacks
 
         cpu_fallbacks.patch_for_cpu(recipe)
     config.recipe = recipe
@@ -100,7 +100,7 @@ def _load_recipe(name: str, seq_len: int) -> Any:
             f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
         ) from None
 
-    note_version("torchtitan for recipes", titan4_version())
+    note_version("torchtitan for recipes", torchtitan_version())
     recipe_fn = getattr(module, function_name, None)
     if not callable(recipe_fn):
         known = [
@@ -121,7 +121,7 @@ def _copy_recipe_to_config(config: JobConfig, recipe: Any) -> None:
         config.checkpoint.initial_load_path = config.model.hf_assets_path  # as with torchtitan 0.2.2
     config.debug.seed = config.debug.seed or DEFAULT_SEED
     config.training.max_norm = recipe.optim.max_norm
-    config.training.dtype = recipe.training.dtype
+    config.training.dtype = recipe.precision.dtype
     config.activation_checkpoint.mode = "full"  # keeps out-of-memory errors from suggesting this setting
     # The groups compare the flavor, so a hash of the recipe ensures that all use the same one. Function addresses
     # differ between processes and are removed first.
@@ -133,9 +133,9 @@ def _copy_config_to_recipe(recipe: Any, config: JobConfig) -> None:
     training = recipe.training
     training.steps = config.training.steps
     training.num_tokens_per_microbatch_per_dp_rank = config.training.local_batch_size * config.training.seq_len
-    training.disable_cuda_graphs = True  # gradients are sent to other groups during the backward pass
-    training.cuda_graph_per_microbatch_group = False
-    recipe.optim.enable_cuda_graph = False  # the trainer sets the learning rate
+    training.disable_accelerator_graphs = True  # gradients are sent to other groups during the backward pass
+    training.accelerator_graph_per_microbatch_group = False
+    recipe.optim.enable_accelerator_graph = False  # the trainer sets the learning rate
     recipe.checkpointer = recipe.sdc_replayer = None  # the launcher provides both
     recipe.comm.init_timeout_seconds = config.comm.init_timeout_seconds
     trace_size = config.comm.trace_buf_size

@@ -15,9 +15,9 @@ from launcher.checkpoints.hf_model import has_safetensors
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.document_masks import document_mask_warnings
 from launcher.data.mix import boundary_token_ids
-from launcher.train.extras.titan4 import hf_weights
-from launcher.train.extras.titan4.recipe_model import TitanModel
-from launcher.train.extras.titan4.recipe_settings import load_config
+from launcher.train.extras.recipes import hf_weights
+from launcher.train.extras.recipes.recipe_model import TitanModel
+from launcher.train.extras.recipes.recipe_settings import load_config
 from launcher.train.runtime.config_errors import format_config_error
 
 #: Typical model FLOPs utilization (MFU). This is the value for torchtitan 0.2.2; version 0.4 has not been measured.

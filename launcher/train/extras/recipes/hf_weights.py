@@ -17,7 +17,7 @@ from torchtitan.tools.utils import set_default_dtype
 from launcher.checkpoints.hf_model import OMITTED_CODE_KEY, check_shapes, has_untied_head, read_tensor_entries
 from launcher.config.config_type import JobConfig
 from launcher.train import checkpoint as checkpoints
-from launcher.train.extras.titan4.hf_configs import HfConfig, build_hf_config, find_omitted_settings
+from launcher.train.extras.recipes.hf_configs import HfConfig, build_hf_config, find_omitted_settings
 from launcher.train.models.custom_code import find_custom_code
 from launcher.train.models.model_extensions import load_hf_weights
 
@@ -26,7 +26,7 @@ def convert_to_hf(config: JobConfig, checkpoint: Path) -> tuple[dict[str, torch.
     """Load a checkpoint as Hugging Face weights and ``config.json`` fields."""
     recipe = config.recipe
     description = build_hf_config(recipe.model)
-    with torch.device("meta"), set_default_dtype(TORCH_DTYPE_MAP[recipe.training.dtype]):
+    with torch.device("meta"), set_default_dtype(TORCH_DTYPE_MAP[recipe.precision.dtype]):
         module = recipe.model.build()
     if custom_code := [*find_custom_code(module), *find_omitted_settings(recipe.model)]:
         description[OMITTED_CODE_KEY] = custom_code

@@ -6,6 +6,7 @@ CPUs.
 
 from __future__ import annotations
 
+import contextlib
 from itertools import pairwise
 from types import FunctionType, SimpleNamespace
 from typing import Any
@@ -24,13 +25,16 @@ FLOAT32_TORCH = SimpleNamespace(**{**vars(torch), "bfloat16": torch.float32})
 
 def patch_for_cpu(recipe: Any) -> None:
     """Adapt ``recipe`` to the CPU, and patch torchtitan process-wide."""
-    recipe.training.mixed_precision_param = recipe.training.mixed_precision_reduce = "float32"
-    recipe.model.local_compile_regions = []
+    recipe.precision.param_dtype = recipe.precision.reduce_dtype = "float32"
+    recipe.model.local_compile.regions = []
     memory_monitor = SimpleNamespace(
         device_name="cpu", reset_peak_stats=lambda: None, get_peak_stats=lambda: DeviceMemStats(*[0] * 6)
     )
     training_engine.build_device_memory_monitor = lambda: memory_monitor
+    torch.cpu.current_device = lambda: 0  # The engine passes it to a barrier.
     attention._varlen_attn = varlen_attention
+    attention.sdpa_kernel = lambda *_, **__: contextlib.nullcontext()  # It would allow only GPU kernels.
+    attention.current_flash_attention_impl = lambda: "FA4"  # Only that one differentiates gpt-oss's attention sinks.
     GroupedLinear._grouped_mm = grouped_mm
     dist_muon._zeropower_via_newtonschulz = lambda update, **options: FLOAT32_NEWTON_SCHULZ(update, **options).to(
         torch.bfloat16

@@ -38,7 +38,7 @@ RECIPE_OWNED_SETTINGS = (
 #: Recipe fields that the launcher also needs, mapped to the run setting that must match.
 MIRRORED_FIELDS = {
     **{f"parallelism.{name}": f"parallelism.{name}" for name in MODEL_PARALLEL_DEGREES},
-    "training.max_context_length": "training.seq_len",
+    "model.max_context_length": "training.seq_len",
     "debug.seed": "debug.seed",
     "debug.deterministic": "debug.deterministic",
     "debug.deterministic_warn_only": "debug.deterministic_warn_only",
@@ -46,7 +46,7 @@ MIRRORED_FIELDS = {
 
 #: Recipe fields that the kit does not support, mapped to advice for the user.
 UNSUPPORTED_FIELDS: Mapping[str, str] = {
-    "training.enable_cpu_offload": "use more nodes per replica group (--nodes-per-replica, or sbatch -N)",
+    "parallelism.fsdp_enable_cpu_offloading": "use more nodes per replica group (--nodes-per-replica, or sbatch -N)",
     "optim.ema": "remove it, because checkpoints would not contain the averaged weights",
     "optim.gradient_clipper": "remove it, because all replica groups must clip gradients in the same way",
     "comm.backend": "remove it, because the kit needs the default backend to train",

@@ -23,7 +23,7 @@ from torchtitan.training_engine import TrainingEngine
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.config.config_type import JobConfig
 from launcher.data import mix
-from launcher.train.extras.titan4 import hf_weights
+from launcher.train.extras.recipes import hf_weights
 from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.models.weight_init import init_weights
 from launcher.train.runtime.flight_recorder import preserve_dump_settings
@@ -58,7 +58,10 @@ class TitanModel(ReplicaModel):
         model_config = config.recipe.model
         with dims.activate_spmd(), torch.device("meta"):
             module = model_config.build()
-        self.num_parameters, self.flops_per_token = model_config.get_nparams_and_flops(module, config.training.seq_len)
+        self.num_parameters, _ = model_config.get_parameter_counts(module)
+        length = config.training.seq_len
+        one_sample = {"positions": torch.arange(length), "padding_mask": torch.zeros(length, dtype=torch.bool)}
+        self.flops_per_token = model_config.build_flops_estimator(module, seq_len=length)(one_sample) // length
         if dry_run:
             self.parts = [module]
             return
@@ -143,7 +146,6 @@ class TitanModel(ReplicaModel):
                 self._pack_micro_batch(samples).to_input_dict(self.device),
                 parallelism_context=self.dims,
                 parallelism=self.engine.config.parallelism,
-                max_context_length=self.config.training.seq_len,
             )
             loss, _ = self.engine.loss_fn(self.module(inputs, **extra), labels)
         return self._local_loss(loss)
@@ -188,7 +190,9 @@ def _create_engine(config: JobConfig, local_rank: int) -> TrainingEngine:
     # On GPUs the engine would initialize only NCCL, but the trainer also reduces CPU tensors.
     with preserve_dump_settings():
         init_distributed(recipe.comm, enable_cpu_backend=device_type != "cpu", base_folder=folder)
-    engine = TrainingEngine(recipe, model_config=recipe.model, max_num_documents=None, output_dir=folder)
+    engine = TrainingEngine(
+        recipe, model_config=recipe.model, precision=recipe.precision, max_num_documents=None, output_dir=folder
+    )
     # avoids filling every new tensor
     torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
     gc.enable()  # the engine collects garbage only in its own step loop, which is not used
