@@ -23,6 +23,13 @@ from launcher.train.quorum.collectives import max_over_ranks
 Layout = dict[str, tuple[torch.Size, torch.dtype, tuple[Placement, ...]]]
 
 
+def describe_layout(state: Mapping[str, torch.Tensor]) -> Layout:
+    return {
+        name: (tensor.shape, tensor.dtype, tensor.placements if isinstance(tensor, DTensor) else ())
+        for name, tensor in state.items()
+    }
+
+
 @dataclass
 class PlanCache:
     """One rank's part of the latest plan. A failed write leaves it valid."""
@@ -35,10 +42,7 @@ class PlanCache:
 
     def discard_if_outdated(self, state: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -> None:
         """Make all ranks plan again if any of them has no plan for ``state``. All ranks must call this."""
-        layout = {
-            name: (tensor.shape, tensor.dtype, tensor.placements if isinstance(tensor, DTensor) else ())
-            for name, tensor in state.items()
-        }
+        layout = describe_layout(state)
         (is_outdated,) = max_over_ranks(self.plan is None or layout != self.layout, group=group)
         if is_outdated:
             self.plan = None
