@@ -64,7 +64,7 @@ def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = No
 
 
 @pytest.mark.gpu
-@pytest.mark.timeout(820)  # The command itself stops after 12 minutes.
+@pytest.mark.timeout(1060)  # The command itself stops after 16 minutes.
 def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affect_later_runs(
     gpus: dict[str, str], tmp_path: Path
 ) -> None:
@@ -72,13 +72,15 @@ def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affe
 
     assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
     assert "both replica groups have the same weights after the heal" in report
+    assert "a resume from step 3 has IDENTICAL weights after step 6" in report
     assert len(re.findall(r"llama3.1-8b(-fast)?.toml \| [\d,]+ \| \d+% \| \d+ of \d+ GiB", report)) == 2
     assert "match the eager model's in all" in report
-    assert "**None of 4 checks failed**" in report
+    assert "**None of 5 checks failed**" in report
     assert not Outputs(tmp_path).gpu_check_result.exists(), "a small check must not affect later runs"
     assert not Outputs(tmp_path).runs(), "the check's runs must not become the user's latest run"
 
 
+@pytest.mark.gpu
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_gpu_check_exchange_sends_64_mib_messages_and_records_overlap_transport_as_verified(
@@ -90,6 +92,7 @@ def test_gpu_check_exchange_sends_64_mib_messages_and_records_overlap_transport_
     assert '"transport": "OVERLAP"' in Outputs(tmp_path).gpu_check_result.read_text()
 
 
+@pytest.mark.gpu
 @pytest.mark.release
 @pytest.mark.timeout(900)
 def test_gpu_check_reaches_same_loss_with_and_without_overlap(gpus: dict[str, str], tmp_path: Path) -> None:
@@ -100,6 +103,7 @@ def test_gpu_check_reaches_same_loss_with_and_without_overlap(gpus: dict[str, st
     assert len(set(losses)) == 1
 
 
+@pytest.mark.gpu
 @pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
@@ -290,11 +294,11 @@ def test_speed_check_names_the_fastest_config_that_fits_and_compiles(
 
 
 def test_gpu_check_time_limits_match_help_and_manual() -> None:
-    assert total_seconds(DEFAULT_CHECKS) == 12 * 60
+    assert total_seconds(DEFAULT_CHECKS) == 16 * 60
     full = f"{math.ceil(total_seconds(ALL_CHECKS) / 60)} minutes"
     manual = (REPOSITORY / "docs/reference/compatibility.md").read_text()
     for text in (manual, (REPOSITORY / "launcher/cli/setup_commands.py").read_text()):
-        assert "at most 12 minutes" in text
+        assert "at most 16 minutes" in text
         assert full in text
     rows = re.findall(r"(?m)^\| `(\w+)` \| (Yes )?\|", manual)
     assert rows == [(check.name, "Yes " * (check in DEFAULT_CHECKS)) for check in ALL_CHECKS]
@@ -324,7 +328,7 @@ def test_gpu_check_job_requests_one_node_with_profile_flags_and_short_time_limit
     options = {"nodes_per_replica": 2, "replicas": 4, "sbatch_flags": "--constraint=ib --signal=TERM@900"}
     settings = resolve_settings(options, {}, "h100")
     flags = job_flags(build_request(settings, only="", full=False, patience=1.0, is_small=False), settings)
-    expected = "--export=ALL --gpus-per-node=8 --partition=h100 --constraint=ib --nodes=1 --no-requeue --time=14"
+    expected = "--export=ALL --gpus-per-node=8 --partition=h100 --constraint=ib --nodes=1 --no-requeue --time=18"
     assert flags == expected.split()
 
 
@@ -401,6 +405,11 @@ def test_gpu_check_counts_processes_per_gpu_and_zero_if_nvml_cannot_list_them(mo
     monkeypatch.setattr(script_checks, "nvml_handle", str)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetComputeRunningProcesses", list_processes)
     assert script_checks.count_processes(["0", "MIG-1"]) == [2, 0]
+
+
+@pytest.mark.parametrize(("added", "passes"), [([1, 1], True), ([-1], False), ([1, 0], False), ([1, 2], False)])
+def test_hooks_check_requires_exactly_one_new_process_per_gpu(added, passes):
+    assert isinstance(script_checks.judge_added_processes(added), check_context.Problem) is not passes
 
 
 # -- The machine -------------------------------------------------------------------------

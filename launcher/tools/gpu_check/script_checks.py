@@ -124,8 +124,19 @@ def check_hooks(context: CheckContext) -> Iterator[str]:
     overhead = median(with_hooks / without for without, with_hooks in turns) - 1
     yield f"- a step takes {1000 * median(without for without, _ in turns):.2f} ms; with hooks: {overhead:+.1%}"
     if gpus:
-        text = f"- the command with hooks has {added} processes on the GPUs"
-        yield Problem(f"{text}: **more than one per GPU**") if max(added) > 1 else f"{text}, as expected"
+        yield judge_added_processes(added)
+
+
+def judge_added_processes(added: Sequence[int]) -> str:
+    """Require exactly one new process on each GPU, which is the script's rank."""
+    if max(added) > 1:
+        return Problem(f"- the command with hooks added {added} processes to the GPUs: **more than one per GPU**")
+    if min(added) < 1:
+        return Problem(
+            "- the processes on the GPUs could **NOT** be counted, because another program used the GPUs or NVML does "
+            "not list processes; repeat the check on an idle node"
+        )
+    return "- the command with hooks has one process on each GPU, as expected"
 
 
 def _time_turn(context: CheckContext, folder: Path) -> float:

@@ -6,6 +6,7 @@ import os
 import threading
 import time
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -69,11 +70,11 @@ class StressRank:
             torch.accelerator.set_device_index(device.index)
         dist.init_process_group("cpu:gloo,cuda:nccl" if plan.device == "cuda" else "gloo")
 
-        self.all_ranks = dist.new_group(backend="gloo")
+        self.all_ranks: Any = dist.new_group(backend="gloo")
         group_size = dist.get_world_size() // GROUPS
         self._group_index, self._rank_in_group = divmod(dist.get_rank(), group_size)
         fsdp_groups = [dist.new_group(list(range(first, first + group_size))) for first in (0, group_size)]
-        self._fsdp_group = fsdp_groups[self._group_index]
+        self._fsdp_group: Any = fsdp_groups[self._group_index]
 
         if plan.device == "cpu":
             self._peers = ProcessGroupGloo(self._timeout)
@@ -159,7 +160,7 @@ class StressRank:
 
     def _compute_layer(self) -> None:
         """Imitate FSDP's backward pass through one layer."""
-        dist.all_gather_single(self._layer, self._shard, group=self._fsdp_group)
-        dist.reduce_scatter_single(self._shard, self._layer @ self._layer, group=self._fsdp_group)
+        dist.all_gather_into_tensor(self._layer, self._shard, group=self._fsdp_group)
+        dist.reduce_scatter_tensor(self._shard, self._layer @ self._layer, group=self._fsdp_group)
         self._shard.fill_(1)
         self._computed_layers += 1
