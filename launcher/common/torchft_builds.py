@@ -13,5 +13,5 @@ def why_unavailable() -> str:
         return f"torchft is not available for this machine's architecture ({platform.machine()}); use x86-64 machines"
     if sys.version_info[:2] > NEWEST_PYTHON:
         running, newest = ("{}.{}".format(*version) for version in (sys.version_info, NEWEST_PYTHON))
-        return f"torchft is not available for Python {running}; use an environment with Python {newest}"
+        return f"the pinned torchft has no wheel for Python {running}; use an environment with Python {newest}"
     return ""

@@ -10,7 +10,7 @@ from tests.cuda.libraries import build_stubs
 from tests.support.paths import REPOSITORY
 from tests.support.workspace import Workspace, create_workspace
 
-ENVIRONMENTS = {"locked": REPOSITORY / ".env-cuda", "latest": REPOSITORY / ".env-recipes"}
+ENVIRONMENTS = {"latest": REPOSITORY / ".env", "oldest": REPOSITORY / ".env-cuda"}
 
 
 @pytest.fixture(scope="session", params=ENVIRONMENTS)

@@ -19,6 +19,6 @@ def test_nccl_group_and_flight_recorder_work_with_real_backend(lone_shell: Works
     assert " passed" in rank.sh("python", "-m", "pytest", "--noconftest", "--capture=no", str(tests), timeout=300)
 
 
-def test_recipe_environment_has_last_minor_version_of_torch_that_package_allows() -> None:
+def test_locked_torch_is_the_last_minor_version_that_the_package_allows() -> None:
     (limit,) = re.findall(r'"torch>=[\d.]+,<2\.(\d+)"', (REPOSITORY / "pyproject.toml").read_text())
-    assert f"\ntorch==2.{int(limit) - 1}." in (REPOSITORY / "configs" / "recipes" / "requirements.lock").read_text()
+    assert f"\ntorch==2.{int(limit) - 1}." in (REPOSITORY / "requirements.lock").read_text()

@@ -31,11 +31,6 @@ def config_flags(config):
     return f"--job.config_file=configs/{name}", "--fault_tolerance.enable", *flags
 
 
-def require_packages(shell, config):
-    if "float8" in config and shell.env["TFT_ENV"].endswith("recipes"):
-        pytest.skip("the recipe environment has no torchao")
-
-
 def estimate_bytes(workspace, config, groups, ranks=8):
     check = "-m", "launcher.train.model_check", str(ranks), "h100", *config_flags(config)
     output = workspace.with_env(rank_variables(groups)).sh(sys.executable, *check, timeout=300)
@@ -71,7 +66,6 @@ def measure_bytes(shell, config, groups, ranks=8):
 def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
     lone_shell: Workspace, workspace: Workspace, config: str, groups: int
 ) -> None:
-    require_packages(lone_shell, config)
     estimate = estimate_bytes(workspace, config, groups)
     needed = measure_bytes(lone_shell, config, groups)
     assert estimate / 2 < needed <= estimate
@@ -90,7 +84,6 @@ def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
     ],
 )
 def test_compiled_model_without_checkpointing_fits_h100_and_the_plan_accepts_it(lone_shell, workspace, config, groups):
-    require_packages(lone_shell, config)
     estimate = estimate_bytes(workspace, config, groups)
     assert estimate / 2 < measure_bytes(lone_shell, config, groups) <= estimate <= H100_BYTES
     assert list(Path(lone_shell.env["TORCHINDUCTOR_CACHE_DIR"]).rglob("*.cubin")), "Triton built no kernel"
@@ -118,7 +111,6 @@ def test_estimate_covers_a_group_whose_four_nodes_each_hold_a_copy(lone_shell, w
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("config", ["llama3.1-8b.toml", "llama3.1-8b-float8.toml", FAST_CONFIG])
 def test_estimate_covers_the_partial_sum_of_a_group_that_all_reduces_once_per_step(lone_shell, workspace, config):
-    require_packages(lone_shell, config)
     config += " --parallelism.data_parallel_replicate_degree=4 --training.global_batch_size=128"
     estimate = estimate_bytes(workspace, config, 1, ranks=32)
     needed = measure_bytes(lone_shell.with_env({"STUB_SPLIT_SIZE": "8"}), config, 1, ranks=32)

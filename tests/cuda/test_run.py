@@ -14,6 +14,7 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.events import Event, read_events
 from launcher.run.directory import RunDir
+from launcher.train.runtime.injected_faults import HANG_IN_DATA
 from tests.cuda.libraries import INDUCTOR_ENV
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
@@ -101,6 +102,19 @@ def kill_heal_and_cancel(
 def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(shell: Workspace, tmp_path: Path) -> None:
     run = kill_heal_and_cancel(shell, tmp_path, "--ranks-per-node=2")
     assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)
+
+
+def test_rank_that_hangs_while_its_peer_waits_in_nccl_is_identified_and_its_group_heals(shell, tmp_path):
+    flags = ["--fault_tolerance.process_group_timeout_ms=20000"]
+    shell = shell.with_env({"TFT_MIN_STEP_SECONDS": "0.3"})
+    with train_and_cancel(shell, tmp_path, "--ranks-per-node=2", flags=flags, groups=2) as run:
+        (victim,) = (event for event in events(run, 1, "start") if event.rank == 1)
+        os.kill(victim.get("pid"), HANG_IN_DATA)
+        (hang,) = eventually(lambda: events(run, 1, "hang"), 300, "the hang is reported")
+        eventually(lambda: late_heals(run, 1), 240, "the hung group heals")
+    assert (hang.rank, hang.get("fault")) == (1, "ABSENT")
+    assert "all_gather" in hang.get("text"), "the evidence must come from NCCL's Flight Recorder"
+    assert len(events(run, 0, "exit")) == 1
 
 
 def test_compiled_groups_with_default_workers_and_autotuning_heal_and_leave_no_process_behind(

@@ -36,7 +36,7 @@ def missing_prerequisite() -> str:
     import torch
 
     if torch.version.cuda:
-        return "the CPU build of torch; install it with `make setup TORCH_CUDA=cpu`"
+        return "the CPU build of torch; use the environment .env-cpu, which `make test-gpu` creates"
     headers = Path(sysconfig.get_paths()["include"], "Python.h")
     if not shutil.which("g++"):
         return "g++"

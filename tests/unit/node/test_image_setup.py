@@ -80,7 +80,7 @@ def test_image_setup_exits_on_a_python_for_which_torchft_has_no_wheel(monkeypatc
     monkeypatch.setattr(torchft_builds, "sys", SimpleNamespace(version_info=(3, 15, 1)))
     with pytest.raises(SystemExit, match="2"):
         image_setup.create_venv()
-    assert "not available for Python 3.15; use an environment with Python 3.13" in capsys.readouterr().err
+    assert "no wheel for Python 3.15; use an environment with Python 3.13" in capsys.readouterr().err
 
 
 def test_every_package_required_in_container_image_is_in_requirements_txt() -> None:

@@ -80,6 +80,21 @@ def test_make_setup_rejects_old_nvidia_driver_unless_torch_cuda_is_given(
     assert (result.returncode == 0) is works
 
 
+@pytest.mark.parametrize(("build", "version"), [("cu126", "2.13.0"), ("cu132", "2.16.0"), ("cpu", "2.16.0")])
+def test_make_setup_installs_the_oldest_torch_only_for_cuda_12(clone, build, version):
+    write_script(clone / ".env/bin/pip", "true")
+    write_script(clone / ".env/bin/python", "true")
+    write_script(clone / ".env/bin/uv", 'echo "$@" > uv-arguments')
+    (clone / ".env/.installed").unlink()
+
+    result = make(clone, ".env/.installed", f"TORCH_CUDA={build}", "PIP=true", "COMPILE=true")
+
+    assert result.returncode == 0, result.stderr
+    assert (clone / "uv-arguments").read_text().endswith(f"--torch-backend {build} torch=={version}\n")
+    assert f"\ntorch=={version}\n" in (clone / ".env/requirements.txt").read_text()
+    assert "\ntriton==" not in (clone / ".env/requirements.lock").read_text()
+
+
 @pytest.mark.parametrize("works", [True, False])
 def test_make_setup_recreates_environment_only_if_its_python_is_broken_or_unsupported(clone: Path, works: bool) -> None:
     """An earlier attempt may have created the environment with a different Python."""
