@@ -77,7 +77,6 @@ def train_and_cancel(
             os.killpg(terminal.process.pid, signal.SIGINT)
             terminal.wait_for_exit(120)
         print(terminal.text)
-    assert_no_fallback(run, groups)
 
 
 def kill_heal_and_cancel(
@@ -94,6 +93,7 @@ def kill_heal_and_cancel(
         eventually(lambda: all(count_commits(run, each, healed_at) > 2 for each in victims), 60, "they train again")
         eventually(lambda: list_checkpoints(run.checkpoints), 120, "a checkpoint is saved")
 
+    assert_no_fallback(run, groups)
     exits = [len(events(run, replica, "exit")) for replica in range(groups)]
     assert exits == [1] + [2] * len(victims), "only the killed groups may restart"
     return run
@@ -105,7 +105,7 @@ def test_two_groups_overlap_heal_after_kill_save_and_cancel_without_fallback(she
 
 
 def test_rank_that_hangs_while_its_peer_waits_in_nccl_is_identified_and_its_group_heals(shell, tmp_path):
-    flags = ["--fault_tolerance.process_group_timeout_ms=20000"]
+    flags = ["--comm.trace_buf_size=20000"]  # The debug config disables the Flight Recorder, unlike those for GPUs.
     shell = shell.with_env({"TFT_MIN_STEP_SECONDS": "0.3"})
     with train_and_cancel(shell, tmp_path, "--ranks-per-node=2", flags=flags, groups=2) as run:
         (victim,) = (event for event in events(run, 1, "start") if event.rank == 1)
@@ -160,6 +160,7 @@ def test_groups_interrupt_a_long_step_to_let_one_leave_without_failing_a_step(sh
     shell = shell.with_env({"LEAVE_STEP": "4"})
     with train_and_cancel(shell, tmp_path, "--ranks-per-node=1", flags=flags, groups=3) as run:
         eventually(lambda: all(count_commits(run, each) > 5 for each in (0, 1)), 120, "the others repeat the step")
+    assert_no_fallback(run, 3)
     assert events(run, 2, "leave")[0].get("step") == 4
     assert all(event.get("committed") for replica in range(3) for event in events(run, replica, "commit"))
     assert max(step for step, _ in list_checkpoints(run.checkpoints)) == latest_step(run, 0)

@@ -327,7 +327,7 @@ def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]
     for rank in ranks:
         for call in rank.pending_calls:
             for other in ranks_missing_from(call, latest_numbers):
-                waits[rank.rank][other] = call
+                waits[rank.rank].setdefault(other, call)  # The host has queued later calls behind the first.
 
     waiter_counts = Counter(other for others in waits.values() for other in others)
     idle = [rank for rank in suspects if waiter_counts[rank.rank] and not waits[rank.rank]]
