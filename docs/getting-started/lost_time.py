@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
+from launcher.common.typical_speed import TYPICAL_TOKENS_PER_SECOND
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
 from launcher.data.step_layout import closest_even_share
 from launcher.preflight import time_limits
@@ -30,6 +31,8 @@ from launcher.preflight.step_time import (
 
 GPUS_PER_NODE = 8
 MINUTES_PER_DAY = 24 * 60
+#: The time in which one node computes the shipped batch of 64 samples with 8,192 tokens each.
+SHIPPED_STEP_SECONDS = round(64 * 8192 / GPUS_PER_NODE / TYPICAL_TOKENS_PER_SECOND, 2)
 #: As the manual advises, replica groups grow to up to `LARGE_GROUP_NODES` nodes while at least this many remain.
 ADVISED_GROUPS = 16
 LARGE_GROUP_NODES = 8
@@ -88,7 +91,9 @@ class Assumptions:
     limit: float = assume(MINUTES_PER_DAY, "Slurm's time limit, or 0 if there is none")
     days: float = assume(45, "length of the run in days")
     # Gradient exchange.
-    compute: float = assume(10.9, "seconds that a single node needs to compute a step of 0.5 million tokens")
+    compute: float = assume(
+        SHIPPED_STEP_SECONDS, "seconds that one node needs for a step of 0.5 million tokens"
+    )
     gradients: float = assume(32, "gradient size in GB; the default is 8 billion parameters in float32")
     network: float = assume(GPUS_PER_NODE * INFINIBAND_GPU_BANDWIDTH / 1e9, "InfiniBand bandwidth per node in GB/s")
     ethernet: float = assume(ETHERNET_NODE_BANDWIDTH / 1e9, "Ethernet bandwidth per node in GB/s")

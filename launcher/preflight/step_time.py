@@ -4,11 +4,11 @@ This is the only model of a step. The plan of a submission uses it, and ``docs/g
 failures to it. A step takes ``single-node time * largest share + (bytes / bandwidth - hidden time) + fixed cost``. For
 Llama 3.1 8B on N nodes, these terms are:
 
-- The single-node time is 10.9 s, for 64 samples of 8,192 tokens on eight GPUs.
+- The single-node time is 6.6 s, for 64 samples of 8,192 tokens on eight GPUs.
 - The largest share is the busiest group's fraction of the micro-batches, which is 1 / N if they divide evenly.
 - The bytes per node are 2 (N - 1) / N times the gradient size: 32 GB in float32, 16 GB in bfloat16 or 8.3 GB in float8.
   If a share is not a power of two, a group sends up to three partial sums, and the factor 2 grows to 3 or 4.
-- The hidden time is the last micro-batch's backward pass, 0.9 s, and zero for NCCL without overlap.
+- The hidden time is the last micro-batch's backward pass, 0.55 s, and zero for NCCL without overlap.
 - The fixed cost is `StepCostModel.fixed_seconds`, from the constants below. Plain HSDP has `hsdp_fixed_seconds`.
 
 FSDP's traffic within a group is assumed to overlap with the computation, also if the group has several nodes.

@@ -26,6 +26,7 @@ class Topic(enum.Enum):
     BATCH = "batch"
     LENGTH = "length"
     DATA = "data"
+    COMPILATION = "compilation"
     MEMORY = "memory"
     DURATION = "duration"
     CHECKPOINTS = "checkpoints"

@@ -19,6 +19,16 @@ def test_node_without_gcc_gets_one_error_line(lone_shell, environment, tmp_path)
     assert "Traceback" not in output
 
 
+def test_node_whose_gcc_lacks_the_c_headers_gets_one_error_line(lone_shell, tmp_path):
+    compiler = tmp_path / "cc"
+    compiler.write_text('#!/bin/sh\nexec gcc -nostdinc "$@"\n')
+    compiler.chmod(0o755)
+    shell = lone_shell.with_env({"CC": str(compiler), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)})
+    output = shell.sh("python", "-c", PROGRAM, code=1, timeout=300)
+    assert "lacks the C library's headers" in output.splitlines()[-1]
+    assert "Traceback" not in output
+
+
 @pytest.mark.parametrize("variable", ["TORCHINDUCTOR_CACHE_DIR", "TRITON_HOME", "TRITON_CACHE_DIR"])
 def test_triton_builds_and_launches_a_kernel_without_a_home_directory(lone_shell, tmp_path, variable):
     home, chosen = tmp_path / "home", tmp_path / "chosen"

@@ -28,14 +28,13 @@ torch._C._set_sdp_use_cudnn = lambda enabled: None
 
 
 @pytest.mark.timeout(1800)
-def test_speed_check_compiles_the_full_model_and_reports_both_configs(lone_shell, tmp_path):
+def test_speed_check_compiles_the_full_model_and_reports_each_variant(lone_shell, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_CUDNN)
     shell = lone_shell.with_env({"PYTHONPATH": f"{tmp_path}:{lone_shell.env['PYTHONPATH']}"})
     output = shell.sh(
         "python", "-m", "launcher", "gpu-check", "--cluster=local", "--patience=4", "--only=memory", timeout=1500
     )
     print(output)
-    default, fast = map(int, re.findall(r"toml \| [\d,]+ \| \d+% \| (\d+) of", output))
-    assert 50 < default < fast < 76
-    assert "the fastest config that fits" in output
-    assert "match the eager model's in all 291 weights" in output
+    reference, default, deterministic = map(int, re.findall(r"\| \d+% \| (\d+) of", output))
+    assert 40 < reference < default == deterministic < 76
+    assert output.count("match the eager model's in all 291 weights") == 2

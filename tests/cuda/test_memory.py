@@ -16,6 +16,7 @@ from tests.support.workspace import Workspace
 
 GIB = 1 << 30
 H100_BYTES = 81081 << 20
+DEFAULT_CONFIG = "llama3.1-8b.toml"
 FAST_CONFIG = "llama3.1-8b-fast.toml"
 LARGE_CONFIG = "llama3.1-70b.toml"
 CONFIGS = sorted({path.name for path in (REPOSITORY / "configs").glob("llama*.toml")} - {FAST_CONFIG, LARGE_CONFIG})
@@ -40,7 +41,7 @@ def estimate_bytes(workspace, config, groups, ranks=8):
 
 
 def measure_bytes(shell, config, groups, ranks=8):
-    """Return the peak of all phases, including the assumed memory of the libraries."""
+    """Return the peak of all phases and the libraries' assumed memory. Weights stay gathered only in spare memory."""
     from launcher.train.models.memory_estimate import GPU_LIBRARY_BYTES
 
     sizes = {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": "8", "GROUP_WORLD_SIZE": str(ranks // 8)}
@@ -48,10 +49,13 @@ def measure_bytes(shell, config, groups, ranks=8):
     output = rank.sh("python", "-m", "tests.cuda.memory_peaks", *config_flags(config), timeout=900)
     is_deferred = groups == 1 and "replicate_degree" in config
     assert ("accumulator: DeferredAllReduce" in output) == is_deferred
-    (line,) = re.findall(r"(?m)^peaks: (.*)", output)
-    peaks = json.loads(line)
-    print(*(f"{name} {peak / GIB:.1f}" for name, peak in peaks.items()), sep=", ")
-    return max(peaks.values()) + GPU_LIBRARY_BYTES
+    needed, with_gathered_weights = map(json.loads, re.findall(r"(?m)^peaks.*?: (.*)", output))
+    (units,) = re.findall(r"gathered units: (\d+)", output)
+    for label, peaks in ("needed", needed), (f"{units} units gathered", with_gathered_weights):
+        print(f"{label}:", ", ".join(f"{name} {peak / GIB:.1f}" for name, peak in peaks.items()))
+    assert not int(units) or max(with_gathered_weights.values()) + GPU_LIBRARY_BYTES <= H100_BYTES
+    assert int(units) == 34 or config != DEFAULT_CONFIG, "the default config gathers each weight once per step"
+    return max(needed.values()) + GPU_LIBRARY_BYTES
 
 
 @pytest.mark.timeout(1800)
@@ -59,8 +63,7 @@ def measure_bytes(shell, config, groups, ranks=8):
     ("config", "groups"),
     [
         *product(CONFIGS, [2, 4]),
-        (f"llama3.2-1b.toml {NO_CHECKPOINTING}", 2),
-        (f"llama3.2-3b.toml {NO_CHECKPOINTING}", 2),
+        *((f"{config} --compile.no_enable", 2) for config in (DEFAULT_CONFIG, "llama3.2-1b.toml", "llama3.2-3b.toml")),
     ],
 )
 def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
@@ -76,11 +79,8 @@ def test_estimate_covers_peak_of_steps_heals_and_lost_groups_and_peak_fits_h100(
 @pytest.mark.parametrize(
     ("config", "groups"),
     [
-        (FAST_CONFIG, 2),
+        (f"{DEFAULT_CONFIG} {NO_CHECKPOINTING}", 2),
         (FAST_CONFIG, 8),
-        (f"llama3.1-8b-float8.toml {NO_CHECKPOINTING}", 2),
-        (f"llama3.2-1b.toml {NO_CHECKPOINTING} --compile.enable", 2),
-        (f"llama3.2-3b.toml {NO_CHECKPOINTING} --compile.enable", 2),
     ],
 )
 def test_compiled_model_without_checkpointing_fits_h100_and_the_plan_accepts_it(lone_shell, workspace, config, groups):
@@ -109,7 +109,7 @@ def test_estimate_covers_a_group_whose_four_nodes_each_hold_a_copy(lone_shell, w
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("config", ["llama3.1-8b.toml", "llama3.1-8b-float8.toml", FAST_CONFIG])
+@pytest.mark.parametrize("config", [DEFAULT_CONFIG, "llama3.1-8b-float8.toml", f"{DEFAULT_CONFIG} {NO_CHECKPOINTING}"])
 def test_estimate_covers_the_partial_sum_of_a_group_that_all_reduces_once_per_step(lone_shell, workspace, config):
     config += " --parallelism.data_parallel_replicate_degree=4 --training.global_batch_size=128"
     estimate = estimate_bytes(workspace, config, 1, ranks=32)

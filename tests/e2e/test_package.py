@@ -142,6 +142,7 @@ def test_demo_from_installed_wheel_ends_with_bit_identical_weights(empty_project
     assert "bit for bit" in empty_project.sh("launcher", "demo", timeout=840)
 
 
+@pytest.mark.gpu
 @pytest.mark.timeout(900)
 def test_installed_gpu_check_passes_on_simulated_gpus(
     empty_project: Workspace, installation: Path, gpus: dict[str, str], tmp_path: Path

@@ -2,6 +2,7 @@
 
 Steps are numbered from 1. ``BAD_DATA`` is a step whose first micro-batch has a NaN gradient in any group. From step
 ``BAD_GPU`` on, the last GPU of group 1 computes NaN, and from ``WRONG_GPU`` on it flips a bit, in the first attempt.
+In step ``FULL_GPU``, it runs out of memory. ``BROKEN_COMPILER`` adds a backend that always fails in group 1.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ def iter_step(batches: MicroBatchLoader, step: int, numbers: range) -> Iterator[
     assert os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"] == "0"
     if is_faulty("WRONG_GPU", step):
         signal.raise_signal(WRONG_GRADIENTS)
+    if is_faulty("FULL_GPU", step):
+        raise torch.OutOfMemoryError("CUDA out of memory")
     for number, samples in zip(numbers, original_iter_step(batches, step, numbers), strict=True):
         is_bad_data = (str(step + 1), number) == (os.environ.get("BAD_DATA"), 0)
         factor = float("nan") if is_bad_data or is_faulty("BAD_GPU", step) else 1.0
@@ -42,5 +45,14 @@ def scale_output(module: torch.nn.Module, _inputs: Any, output: Any) -> Any:
     return output * factor if isinstance(module, torch.nn.RMSNorm) else None
 
 
+def broken_in_group_1(graph, _inputs):
+    if os.environ["REPLICA_GROUP_ID"] == "1":
+        raise OSError("this node cannot build a kernel")
+    return graph.forward
+
+
 MicroBatchLoader.iter_step = iter_step  # type: ignore[method-assign,assignment]
-torch.nn.modules.module.register_module_forward_hook(scale_output)
+if "BROKEN_COMPILER" in os.environ:
+    torch._dynamo.register_backend(broken_in_group_1)
+else:
+    torch.nn.modules.module.register_module_forward_hook(scale_output)

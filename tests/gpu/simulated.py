@@ -206,7 +206,7 @@ def cuda_bindings(device: Any) -> dict[str, Any]:
         "_cuda_getDevice": device.get_device,
         "_cuda_setDevice": set_device,
         "_cuda_exchangeDevice": exchange,
-        "_cuda_maybeExchangeDevice": exchange,
+        "_cuda_maybeExchangeDevice": lambda index: exchange(index),  # Dynamo requires two different functions.
         "_cuda_getCurrentStream": stream,
         "_cuda_getCurrentRawStream": device.current_stream,
         "_cuda_getDefaultStream": lambda index: (0, index, cuda),

@@ -104,6 +104,31 @@ def test_diverged_run_saves_last_good_step_and_resumes_from_it(submit: Submit, r
     assert submit(*options, BAD_DATA="3").fingerprint == reference.fingerprint
 
 
+def test_group_that_runs_out_of_memory_with_gathered_weights_restarts_without_them(submit, reference):
+    options = "--min-replicas=2", "--max-skipped-steps=1"
+    result = submit(*TWO_GROUPS, *options, BAD_DATA="3", FULL_GPU="2", TFT_RESTARTS="0")
+
+    failed, finished = result.events(1, "exit")
+    assert (failed.get("cause"), failed.get("next"), finished.get("code")) == ("OUT_OF_MEMORY", "restarted in place", 0)
+    gathering = [result.run.log(group, "out").read_text().count("3 of the model's 3 parts keep") for group in (0, 1)]
+    assert gathering == [1, 1], "only the second attempt of group 1 does not gather"
+    assert "speedup_off: replica 1 trains without keeping weights gathered" in result.output
+    assert result.fingerprint == reference.fingerprint
+
+
+def test_group_that_cannot_compile_trains_uncompiled_with_a_compiled_group(submit):
+    flags = "--compile.enable", "--compile.backend=broken_in_group_1"
+    options = "configs/debug-cpu.toml", "--replicas=2", "--ranks-per-node=1", "--min-replicas=2"
+    result = submit(*options, flags=flags, BROKEN_COMPILER="1")
+
+    assert "a replica group trains uncompiled" in result.output
+    assert "speedup_off: replica 1 trains without compilation" in result.output
+    assert [len(result.events(group, "exit")) for group in (0, 1)] == [1, 2]
+    first, second = ([event.get("hash") for event in result.events(group, "weights")] for group in (0, 1))
+    assert first == second
+    assert len(set(first)) > 5
+
+
 def test_deterministic_run_requeues_only_the_group_whose_gpu_silently_computes_wrong_gradients(submit: Submit) -> None:
     options = "configs/debug-cpu.toml", "--replicas=3", "--ranks-per-node=1", "--compare-every=2"
     result = submit(*options, flags=("--debug.deterministic",), WRONG_GPU="2")

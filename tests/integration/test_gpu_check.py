@@ -73,8 +73,8 @@ def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affe
     assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
     assert "both replica groups have the same weights after the heal" in report
     assert "a resume from step 3 has IDENTICAL weights after step 6" in report
-    assert len(re.findall(r"llama3.1-8b(-fast)?.toml \| [\d,]+ \| \d+% \| \d+ of \d+ GiB", report)) == 2
-    assert "match the eager model's in all" in report
+    assert len(re.findall(r"\| [\d,]+ \| \d+\.\d\d \| \d+% \| \d+ of \d+ GiB", report)) == 3
+    assert report.count("match the eager model's in all") == 2
     assert "**None of 5 checks failed**" in report
     assert not Outputs(tmp_path).gpu_check_result.exists(), "a small check must not affect later runs"
     assert not Outputs(tmp_path).runs(), "the check's runs must not become the user's latest run"
@@ -271,26 +271,24 @@ def report_speed(tmp_path, monkeypatch, *results, missing=""):
         (None, compiled_result(), "**NOT** checked"),
     ],
 )
-def test_speed_check_fails_and_does_not_recommend_a_config_with_wrong_or_unchecked_gradients(
-    tmp_path, monkeypatch, eager, compiled, expected
-):
-    lines = report_speed(tmp_path, monkeypatch, eager, compiled)
+def test_speed_check_fails_with_wrong_or_unchecked_gradients(tmp_path, monkeypatch, eager, compiled, expected):
+    lines = report_speed(tmp_path, monkeypatch, eager, compiled, None)
     (problem,) = (line for line in lines if isinstance(line, check_context.Problem))
     assert expected in problem
-    assert not any("fastest" in line and "8b-fast" in line for line in lines)
 
 
-@pytest.mark.parametrize(
-    ("fast_speed", "missing", "fastest"),
-    [(7600, "", "8b-fast"), (5000, "", "8b"), (None, "", "8b"), (7600, "gcc", "8b")],
-)
-def test_speed_check_names_the_fastest_config_that_fits_and_compiles(
-    tmp_path, monkeypatch, fast_speed, missing, fastest
-):
-    compiled = fast_speed and compiled_result(fast_speed)
-    report = "\n".join(report_speed(tmp_path, monkeypatch, EAGER, compiled, missing=missing))
-    assert "| 6,000 | 35% | 55 of" in report
-    assert f"`configs/llama3.1-{fastest}.toml`" in report
+def test_speed_check_prints_the_ratios_to_the_reference_recipe(tmp_path, monkeypatch):
+    lines = report_speed(tmp_path, monkeypatch, EAGER, compiled_result(7200), compiled_result(5700))
+    assert "| torchtitan's reference recipe | 6,000 | 1.00 | 35% | 55 of 0 GiB |" in lines
+    assert "| `llama3.1-8b.toml` | 7,200 | 1.20 | 44% | 64 of 0 GiB |" in lines
+    assert "| `llama3.1-8b.toml --debug.deterministic` | 5,700 | 0.95 | 44% | 64 of 0 GiB |" in lines
+    assert not any(isinstance(line, check_context.Problem) for line in lines)
+
+
+def test_speed_check_times_only_the_reference_on_a_node_without_a_compiler(tmp_path, monkeypatch):
+    report = "\n".join(report_speed(tmp_path, monkeypatch, EAGER, missing="gcc"))
+    assert "| 6,000 | 1.00 |" in report
+    assert report.count("skipped: this node lacks gcc") == 2
 
 
 def test_gpu_check_time_limits_match_help_and_manual() -> None:

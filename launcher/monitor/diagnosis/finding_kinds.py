@@ -167,6 +167,9 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
     "second_copy": FindingKind("critical", "A replica group is in the quorum twice", "Yes", Response.USER),
     "slow_rank": FindingKind("warning", "One rank repeatedly delays its replica group", "Yes, more slowly"),
     "slower": FindingKind("warning", "Steps or saves are slower than in the first hour", "Yes, more slowly"),
+    "speedup_off": FindingKind(
+        "warning", "A replica group trains uncompiled, or without keeping weights gathered", "Yes, more slowly"
+    ),
     "started_over": FindingKind(
         "warning",
         "Your script did not resume from its latest checkpoint",

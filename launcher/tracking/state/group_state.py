@@ -79,6 +79,8 @@ class AttemptState:
     """Until this time, the group is not expected to join a quorum because it is healing, compiling or saving."""
     busy_ranks: dict[int, tuple[str, float]] = field(default_factory=dict)
     """The latest operation that each rank announced, and when its grace period ends."""
+    slowdowns: dict[str, str] = field(default_factory=dict)
+    """The slower ways in which this attempt trains, each with the failure that it avoids."""
     latest_local_step: tuple[float, int] | None = None
     """Time and number of the latest local step with a semi-synchronous method."""
 

@@ -15,6 +15,10 @@ def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     return inner
 
 
+def is_gathered_in_float8(weight: torch.Tensor) -> bool:
+    return hasattr(weight.to_local() if isinstance(weight, DTensor) else weight, "_tensor")
+
+
 @torch.no_grad()
 def unwrap_float8(weight: torch.Tensor) -> torch.Tensor:
     """Return a weight without torchao's float8 wrapper, so that it can be saved.
@@ -22,8 +26,7 @@ def unwrap_float8(weight: torch.Tensor) -> torch.Tensor:
     If FSDP all-gathers in float8, torchao wraps the local shard. The wrapper has no storage, so copying
     it yields garbage.
     """
-    shard = weight.to_local() if isinstance(weight, DTensor) else weight
-    return with_local_shard(weight, local_shard(shard)) if hasattr(shard, "_tensor") else weight
+    return with_local_shard(weight, local_shard(weight)) if is_gathered_in_float8(weight) else weight
 
 
 def with_local_shard(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:

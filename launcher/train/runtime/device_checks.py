@@ -6,13 +6,14 @@ import contextlib
 import os
 import socket
 import sys
+import traceback
 from collections.abc import Iterator
 
 import torch
 
 from launcher.common.compiler import MISSING_COMPILER, missing_compile_dependencies
 from launcher.common.hardware.nvml import DriverError, DriverTimeoutError, query_driver
-from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
+from launcher.common.protocol.exit_causes import CANNOT_COMPILE, Cause, RankExit, format_reason
 
 
 def select_device(kind: str) -> None:
@@ -96,21 +97,32 @@ def require_supported_gpu(gpu: int) -> None:
 
 
 @contextlib.contextmanager
-def explain_missing_compiler(device: str) -> Iterator[None]:
+def explain_missing_compiler(device: str, *, may_fall_back: bool = False) -> Iterator[None]:
     """Turn a compilation that failed for lack of a compiler into a `RankExit`.
 
     A check in advance would reject nodes that need no compiler, because their cache has all kernels.
+
+    Args:
+        may_fall_back: True if the launcher may restart the ranks uncompiled, whatever made the compilation fail.
     """
     try:
         yield
-    except torch._dynamo.exc.TorchDynamoException as error:
+    except Exception as raised:
+        error = raised.__cause__ if type(raised) is RuntimeError else raised  # A pipeline wraps its stages' errors.
+        if not isinstance(error, torch._dynamo.exc.TorchDynamoException):
+            raise
         missing = missing_compile_dependencies(device)
+        if may_fall_back:
+            traceback.print_exc()
+            cause = f"it lacks {missing}" if missing else str(error).strip().partition("\n")[0]
+            message = f"error: {socket.gethostname()} cannot compile the model: {cause}"
+            raise RankExit(message, Cause.ENVIRONMENT, error=CANNOT_COMPILE) from error
         if not missing:
             raise
         raise RankExit(
             f"error: torch cannot compile the model, because {socket.gethostname()} lacks {missing}; install the "
-            "compiler and the Python headers on all nodes, load them with a profile's `modules`, or use a config "
-            "without compile.enable",
+            "compiler and the Python headers on all nodes, load them with a profile's `modules`, or pass "
+            "--compile.no_enable",
             Cause.ENVIRONMENT,
             error=MISSING_COMPILER,
         ) from error

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 from launcher.data.step_layout import StepLayout
 from launcher.train.gradients.gradient_sum import GradientSum
-from launcher.train.models.custom_code import find_custom_code
 from launcher.train.models.replica_model import ReplicaModel
-from launcher.train.quorum.collectives import max_over_ranks
 
 
 def can_defer_all_reduce(model: ReplicaModel, num_groups: int) -> bool:
@@ -23,9 +21,7 @@ def can_defer_all_reduce(model: ReplicaModel, num_groups: int) -> bool:
     if needs_fixed_order or not model.dims.dp_replicate_enabled or model.controls_all_reduce:
         return False
     # FSDP's sum is wrong if a weight gets a gradient in only some micro-batches, as it may in a user's forward pass.
-    custom_code = [name for name in find_custom_code(model.module) if not name.startswith("torchao.")]
-    (has_custom_code,) = max_over_ranks(bool(custom_code))
-    return not has_custom_code
+    return not model.has_custom_forward()
 
 
 class DeferredAllReduce:

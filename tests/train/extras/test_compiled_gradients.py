@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from launcher.tools.gpu_check.check_context import Problem
-from launcher.tools.gpu_check.speed_check import DEFAULT_CONFIG, FAST_CONFIG, SIMULATED_RANKS, compare_gradients
+from launcher.tools.gpu_check.speed_check import DEFAULT, REFERENCE, SIMULATED_RANKS, compare_gradients
 from tests.support.paths import REPOSITORY
 from tests.support.rank_processes import run_in_processes
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.torch
 SMALL_MODEL = "--model.flavor=debugmodel", "--model.sizes.n_layers=2", "--training.seq_len=32", "--checkpoint.no_enable"
 
 
-def measure_in_process(flags, factor, region, _):
+def measure_in_process(flags, is_reference, factor, region, _):
     """Measure a model whose norm layers have the right output, but ``factor`` times the gradient in ``region``."""
     from launcher.tools.gpu_check.workloads.model_steps import measure_speed
 
@@ -28,30 +28,30 @@ def measure_in_process(flags, factor, region, _):
 
     if factor != 1:
         torch.nn.RMSNorm.forward = forward
-    return measure_speed(flags, SIMULATED_RANKS, micro_batches=2)
+    return measure_speed(flags, SIMULATED_RANKS, micro_batches=2, is_reference=is_reference)
 
 
-def measure(config, *flags, factor=1, region=...):
-    flags = f"--job.config_file={REPOSITORY}/configs/{config}", *SMALL_MODEL, *flags
-    return run_in_processes(1, partial(measure_in_process, flags, factor, region))[0]
+def measure(variant, *flags, factor=1, region=...):
+    flags = f"--job.config_file={REPOSITORY}/configs/{variant.config}", *variant.flags, *SMALL_MODEL, *flags
+    return run_in_processes(1, partial(measure_in_process, flags, variant is REFERENCE, factor, region))[0]
 
 
 @pytest.fixture(scope="module")
 def eager():
-    return measure(DEFAULT_CONFIG)
+    return measure(REFERENCE)
 
 
-def test_gradients_of_both_configs_match_unless_one_has_a_wrong_size_or_sign(eager):
+def test_gradients_of_both_steps_match_unless_one_has_a_wrong_size_or_sign(eager):
     factors = 1, 1.1, 0.9, -1
-    verdicts = [compare_gradients(eager, measure(FAST_CONFIG, "--compile.no_enable", factor=n)) for n in factors]
+    verdicts = [compare_gradients("it", eager, measure(DEFAULT, "--compile.no_enable", factor=n)) for n in factors]
     assert [isinstance(verdict, Problem) for verdict in verdicts] == [False, True, True, True]
     assert all("in 5 of 21 weights" in verdict for verdict in verdicts[1:])
 
 
 def test_wrong_gradient_in_the_shard_of_another_rank_is_detected(eager):
     last_shard = slice(-32, None)
-    faulty = measure(FAST_CONFIG, "--compile.no_enable", factor=-1, region=last_shard)
-    assert "in 5 of 21 weights" in compare_gradients(eager, faulty)
+    faulty = measure(DEFAULT, "--compile.no_enable", factor=-1, region=last_shard)
+    assert "in 5 of 21 weights" in compare_gradients("it", eager, faulty)
 
 
 def measure_single_elements(_):
@@ -76,6 +76,6 @@ def test_every_element_of_a_gradient_reaches_the_compared_values():
 @pytest.mark.timeout(900)
 def test_rounding_of_inductors_bfloat16_kernels_stays_within_the_tolerances_over_32_layers(monkeypatch):
     monkeypatch.setattr("tests.support.rank_processes.TIMEOUT_SECONDS", 400)
-    eager, compiled = (measure(config, "--model.sizes.n_layers=32") for config in (DEFAULT_CONFIG, FAST_CONFIG))
+    eager, compiled = (measure(variant, "--model.sizes.n_layers=32") for variant in (REFERENCE, DEFAULT))
     assert eager.gradients != compiled.gradients
-    assert "match the eager model's in all 291 weights" in compare_gradients(eager, compiled)
+    assert "match the eager model's in all 291 weights" in compare_gradients("it", eager, compiled)

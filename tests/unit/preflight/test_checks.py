@@ -133,7 +133,7 @@ def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() 
         "checkpoints: every 500 steps, keeping the latest 3",
         (
             "reproducibility: the run is not bit-reproducible, and the check for silent data corruption is off: "
-            "`--debug.deterministic` enables both, but may slow down the steps"
+            "`--debug.deterministic` enables both, but makes the steps 15 to 18% slower"
         ),
         "memory: not estimated for this model and parallelism: try a few steps first (docs/guides/models.md)",
         (

@@ -38,8 +38,8 @@ def test_manual_and_readme_have_the_figures_that_lost_time_script_prints_by_defa
     assert len(rows) > 2
     assert set(rows) <= set(output.splitlines())
     [ethernet] = re.findall("On Ethernet, .*", section)
-    for system in ("HSDP", "Replica groups"):
-        assert read_percentages(ethernet, "On Ethernet") == [read_percentages(output, f"Ethernet | {system}")[1]]
+    expected = [read_percentages(output, f"Ethernet | {system}")[1] for system in ("HSDP", "Replica groups")]
+    assert read_percentages(ethernet, "On Ethernet") == expected
 
     kit, script, shipped_kit, shipped_script = (
         read_percentages(output, f"{case} | {system}")
@@ -106,7 +106,7 @@ def test_ninth_micro_batch_of_a_group_adds_two_copies_of_the_embedding_gradient(
 
 
 @pytest.mark.parametrize(
-    ("nodes", "factor", "is_cheapest"), [(8, 1, True), (8, 8, False), (2, 1, False), (64, 1, False)]
+    ("nodes", "factor", "is_cheapest"), [(8, 1, True), (8, 8, False), (2, 1, True), (64, 1, False)]
 )
 def test_one_group_gains_a_tenth_of_a_percent_only_where_the_manual_offers_it(nodes, factor, is_cheapest):
     run = Scenario(nodes=nodes, assumed=Assumptions(), batch_factor=factor, gigabytes_per_second=320)
@@ -202,9 +202,13 @@ def test_lost_time_model_adds_the_multinode_pause_only_for_groups_of_several_nod
     assert (long > short) is is_affected
 
 
+#: The limits below bound the kit's own costs, so they refer to a fixed speed. A faster step raises their share.
+AT_6000_TOKENS_PER_SECOND = Assumptions(limit=0, compute=10.9)
+
+
 @pytest.mark.parametrize(("batch_factor", "limit"), [(1, 0.02), (8, 0.003)])
 def test_estimated_lost_time_of_replica_groups_on_64_gpus_is_at_most_two_percent(batch_factor, limit):
-    scenario = Scenario(nodes=8, assumed=Assumptions(limit=0), batch_factor=batch_factor, gigabytes_per_second=320)
+    scenario = Scenario(nodes=8, assumed=AT_6000_TOKENS_PER_SECOND, batch_factor=batch_factor, gigabytes_per_second=320)
     assert lost_time.replica_group_loss(scenario) <= limit
 
 
@@ -223,7 +227,8 @@ def test_lost_time_scenarios_use_all_nodes_and_give_each_group_a_micro_batch():
 
 
 def test_lost_time_model_counts_gpus_left_idle_by_an_uneven_batch():
-    six, eight = (lost_time.replica_group_loss(Scenario(nodes=nodes, assumed=Assumptions(limit=0))) for nodes in (6, 8))
+    scenarios = (Scenario(nodes=nodes, assumed=AT_6000_TOKENS_PER_SECOND) for nodes in (6, 8))
+    six, eight = map(lost_time.replica_group_loss, scenarios)
     assert eight < 0.02 < 1 / 3 < six
 
 

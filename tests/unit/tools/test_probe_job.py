@@ -80,7 +80,7 @@ def test_doctor_reports_node_problem_with_advice(
 
 
 def test_doctor_probe_reports_missing_gcc_unless_cc_variable_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probe.shutil, "which", {"/opt/cc": "/opt/cc"}.get)
+    monkeypatch.setattr(probe.shutil, "which", {"/opt/cc": "/bin/true"}.get)
     monkeypatch.setenv("CC", "/opt/absent")
     assert probe.missing_compile_dependencies().startswith("/opt/absent")
     monkeypatch.delenv("CC", raising=False)

@@ -5,15 +5,17 @@ Import `warm_imports.py` before this module, because torchtitan detects the devi
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch._inductor import config as inductor_config
 
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.data.step_layout import plan_layout
@@ -30,6 +32,8 @@ from launcher.train.titan.model_rules import peak_tokens_per_second
 
 #: Number of values in a `GradientSample`.
 SAMPLE_VALUES = 2048
+#: Number of steps whose mean time is reported. One step before them allocates memory.
+TIMED_STEPS = 2
 
 
 class _SumOfAllShards(OrderedReduceScatter):
@@ -39,41 +43,38 @@ class _SumOfAllShards(OrderedReduceScatter):
         torch.sum(input_tensor.view(-1, len(output_tensor)), dim=0, out=output_tensor)
 
 
-def measure_speed(flags: Sequence[str], ranks: int, micro_batches: int) -> SpeedResult | None:
+def measure_speed(flags: Sequence[str], ranks: int, micro_batches: int, *, is_reference: bool) -> SpeedResult | None:
     """Time the share of one of two groups as rank 0 of ``ranks``, or return None if the GPU is too small.
 
     torch's ``fake`` process group simulates the other ranks. Shapes and kernels match a real run. The values do
     not, but they are comparable between configs with the same model and seed.
+
+    Args:
+        is_reference: True to take torchtitan's own step, in which FSDP accumulates the gradients.
     """
     dist.init_process_group("fake", rank=0, world_size=ranks)
     config = titan.load_config(flags)
-    length = config.training.seq_len
-    share = micro_batches // 2
+    inductor_config.deterministic = config.debug.deterministic
+    shape = micro_batches // 2, config.training.local_batch_size, config.training.seq_len + 1
     try:
         model = titan.TitanModel(config, 0, RankSettings.from_env())
         for unit in fsdp_modules(model.module):
             unit.set_custom_reduce_scatter(_SumOfAllShards())
-        sums = GradientSum(model.parameters(), micro_batches, exchange=None, groups=2)  # type: ignore[arg-type]
-        shape = config.training.local_batch_size, length + 1
+        sums = None
+        if not is_reference:
+            sums = GradientSum(model.parameters(), micro_batches, exchange=None, groups=2)  # type: ignore[arg-type]
         samples = torch.randint(model.model_args.vocab_size, shape, generator=torch.Generator().manual_seed(0))
-        for step in range(2):  # The first step compiles the model and allocates memory.
-            start = time.perf_counter()
-            sums.start_step(plan_layout(share, 1), 0)
-            for index in range(share):
-                sums.start_micro_batch(index)
-                model.forward_backward(samples, length)
-            sums.finish()
-            sums.assign_gradients()
-            if step == 0:  # An update would amplify rounding differences.
-                gradients = _sample_gradients(model)
-            model.optimizer.step()
-            model.optimizer.zero_grad()
-            _wait_for_device()
-            seconds = time.perf_counter() - start
+
+        _compute_gradients(model, sums, samples)  # This compiles the model.
+        gradients = _sample_gradients(model)
+        model.optimizer.zero_grad()
+        if not is_reference:
+            model.use_spare_memory()
+        _, *durations = (_time_step(model, sums, samples) for _ in range(1 + TIMED_STEPS))
     except torch.OutOfMemoryError:
         return None
 
-    tokens_per_second = share * len(samples) * length / seconds
+    tokens_per_second = samples[..., 1:].numel() / mean(durations)
     if model.device.type != "cuda":
         return SpeedResult(tokens_per_second, mfu=0.0, peak_bytes=0, gradients=gradients)
     return SpeedResult(
@@ -82,6 +83,34 @@ def measure_speed(flags: Sequence[str], ranks: int, micro_batches: int) -> Speed
         peak_bytes=torch.cuda.memory_stats().get("reserved_bytes.all.peak", 0),
         gradients=gradients,
     )
+
+
+def _compute_gradients(model: titan.TitanModel, sums: GradientSum | None, samples: torch.Tensor) -> None:
+    if sums:
+        sums.start_step(plan_layout(len(samples), 1), 0)
+    with model.gathered_weights.keep():
+        for index, micro_batch in enumerate(samples):
+            if sums:
+                sums.start_micro_batch(index)
+            model.forward_backward(micro_batch, samples[..., 1:].numel())
+    if sums:
+        sums.finish()
+        sums.assign_gradients()
+        model.prepare_update(sums.buffers)
+
+
+def _time_step(model: titan.TitanModel, sums: GradientSum | None, samples: torch.Tensor) -> float:
+    _wait_for_device()
+    start = time.perf_counter()
+    _compute_gradients(model, sums, samples)
+    norm = model.clip_gradients([model.local_squared_norm().item()])
+    model.optimizer.step()
+    model.release_prepared_update()
+    model.optimizer.zero_grad()
+    _wait_for_device()
+    if not math.isfinite(norm):  # A GPU multiplies NaN about 20% faster, because that takes less power.
+        raise FloatingPointError(f"the gradient's norm is {norm}")
+    return time.perf_counter() - start
 
 
 def _sample_gradients(model: titan.TitanModel) -> dict[str, GradientSample]:
@@ -100,8 +129,6 @@ def _sample_gradients(model: titan.TitanModel) -> dict[str, GradientSample]:
 
 def repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
     """Compute the gradient of one micro-batch repeatedly, and hash each result."""
-    from torch._inductor import config as inductor_config
-
     # Inductor read the variable before this rank was forked.
     inductor_config.deterministic = os.environ.get("TORCHINDUCTOR_DETERMINISTIC") == "1"
 

@@ -61,6 +61,7 @@ RUN_HANDLERS = _by_event_type(
 GROUP_HANDLERS = _by_event_type(
     # Attempt lifecycle:
     attempt_lifecycle.on_launch,
+    attempt_lifecycle.on_slowdown,
     attempt_lifecycle.on_rank_start,
     attempt_lifecycle.on_model_ready,
     attempt_lifecycle.on_hang,

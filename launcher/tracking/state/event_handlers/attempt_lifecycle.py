@@ -15,6 +15,7 @@ from launcher.common.events.event_types import (
     NodeEvent,
     QueuedEvent,
     ReadyEvent,
+    SlowdownEvent,
     StartEvent,
     TaskEndedEvent,
     TaskStoppedEvent,
@@ -48,6 +49,10 @@ def on_launch(state: RunState, group: GroupStatus, event: LaunchEvent) -> str:
         incident.started_at = event.t
         incident.startup_phases = group.latest_attempt.startup_phases
     return f"{group.name} launched (attempt {attempt}) on {', '.join(nodes)}"
+
+
+def on_slowdown(state: RunState, group: GroupStatus, event: SlowdownEvent) -> None:
+    group.latest_attempt.slowdowns[event.what] = event.reason
 
 
 def on_rank_start(state: RunState, group: GroupStatus, event: StartEvent) -> None:
