@@ -14,7 +14,7 @@ from types import ModuleType
 from launcher.common.package_copy import PACKAGE_DIR
 from launcher.config.recipes import TORCHTITAN_DIR
 
-#: The directories of the standard library, the kit and torchtitan 0.4, and the names of those with other packages.
+#: The directories of the standard library, the kit and the recipes' packages, and the names of other package folders.
 INSTALLED_PREFIXES = tuple(f"{folder}/" for folder in (sysconfig.get_path("stdlib"), PACKAGE_DIR, TORCHTITAN_DIR))
 INSTALLED_DIR_NAMES = ("/site-packages/", "/dist-packages/")
 #: Packages that have the same contents on the login node and on the compute nodes.

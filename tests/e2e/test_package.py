@@ -83,6 +83,12 @@ def test_init_docs_command_copies_manual_page_that_submit_error_refers_to(enviro
     assert (tmp_path / "docs" / "guides" / "torchtitan.md").is_file()
 
 
+def test_wheel_contains_the_requirements_that_the_error_of_a_recipe_names(environment: Path, tmp_path: Path) -> None:
+    code = "from launcher.config.recipes import REQUIREMENTS_FILE; print(REQUIREMENTS_FILE.read_text())"
+    command = [environment / "bin" / "python", "-c", code]
+    assert "torchtitan==" in subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60)
+
+
 def test_init_docs_copies_entire_manual_from_wheel(environment: Path, tmp_path: Path) -> None:
     subprocess.run([environment / "bin" / "launcher", "init", "docs"], cwd=tmp_path, timeout=60, check=True)
     tracked = subprocess.check_output(["git", "ls-files", "docs"], cwd=REPOSITORY, text=True).splitlines()

@@ -25,6 +25,7 @@ def clone(tmp_path: Path) -> Path:
     """Return a copy of the build files with an installed environment, which a run could be using."""
     for name in ("Makefile", "requirements.txt", "requirements.lock", "pyproject.toml"):
         shutil.copy(REPOSITORY / name, tmp_path)
+    shutil.copytree(REPOSITORY / "configs" / "recipes", tmp_path / "configs" / "recipes")
     write_script(tmp_path / "programs" / "apt-get", "touch apt-get-was-called")
     write_script(tmp_path / "programs" / "python3.10", "exit 1")  # Fails the version check.
     (tmp_path / ".env").mkdir()
@@ -138,6 +139,34 @@ def test_make_changes_the_environment_only_if_no_run_uses_it(clone, arguments, h
 
     has_changed = (clone / "installed").exists() or not (clone / ".env").exists()
     assert (bool(result.returncode), has_changed) == (is_rejected, not is_rejected), result.stderr
+
+
+@pytest.mark.parametrize(
+    ("has_packages", "guard_code", "pip_code", "version", "succeeds"),
+    [
+        (True, 3, 0, "old", True),
+        (False, 3, 0, "old", False),
+        (False, 0, 1, "old", False),
+        (False, 0, 0, "new", True),
+    ],
+    ids=["current", "in use", "download fails", "outdated"],
+)
+def test_make_setup_replaces_the_packages_of_recipes(clone, has_packages, guard_code, pip_code, version, succeeds):
+    write_script(
+        clone / ".env/bin/python",
+        f"""case $* in
+        *environment_guard) exit {guard_code} ;;
+        *--dry-run*) exit {int(not has_packages)} ;;
+        *--no-deps\\ --target*) mkdir .env/recipes.new; touch .env/recipes.new/new; exit {pip_code} ;;
+        esac""",
+    )
+    write_script(clone / ".env/recipes/old", "")
+
+    result = make(clone, "setup")
+
+    assert (result.returncode == 0) is succeeds, result.stderr
+    assert [path.name for path in (clone / ".env/recipes").glob("[!.]*")] == [version]
+    assert (clone / ".env/recipes/.installed").exists() is succeeds
 
 
 def test_make_setup_finds_a_python_that_pyenv_hides_inside_the_clone(clone):
