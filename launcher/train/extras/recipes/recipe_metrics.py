@@ -1,89 +1,104 @@
-"""Training metrics. The kit computes them, because torchtitan's processor changes with every release."""
+"""Training metrics computed by torchtitan 0.5."""
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable
+from typing import Protocol
 
-from torchtitan.observability.metrics import TensorBoardLogger
-from torchtitan.tools.utils import get_peak_flops
+from torchtitan.observability.metrics import MetricsProcessor, TensorBoardLogger
 
 from launcher.config.config_type import JobConfig
 from launcher.train.extras.recipes.recipe_model import TitanModel
 from launcher.train.metrics.metric_loggers import MetricLoggers
 from launcher.train.runtime.recorder import Recorder
 
-logger = logging.getLogger()
+
+class Outlet(Protocol):
+    def log(self, metrics: dict[str, float], step: int) -> None: ...
+
+    def close(self) -> None: ...
 
 
-class Outlets(list[Any]):
-    """The loggers that receive each row of metrics."""
+class Outlets:
+    """Passes each row of metrics to several loggers."""
 
-    add_logger = list.append
+    def __init__(self, loggers: Iterable[Outlet] = ()) -> None:
+        self._loggers = list(loggers)
 
-    def log(self, metrics: Mapping[str, float], step: int) -> None:
-        for outlet in self:
-            outlet.log(dict(metrics), step)
+    def add_logger(self, logger: Outlet) -> None:
+        self._loggers.append(logger)
 
-
-class Processor:
-    """Turns token counts and times into rates, and logs them under torchtitan's names."""
-
-    num_flops_per_token: int
-    logger: Outlets
-
-    def __init__(self, config: JobConfig, model: TitanModel) -> None:
-        self._interval = config.metrics.log_freq
-        self._memory = model.engine.device_memory_monitor
-        self._ranks_per_sample = model.dims.non_data_parallel_size
-        self.gpu_peak_flops = get_peak_flops(self._memory.device_name) or float("inf")
-        self.ntokens_since_last_log = 0
-        self.data_loading_times: list[float] = []
-        self.time_last_log = time.perf_counter()
-
-    def should_log(self, step: int) -> bool:
-        return step == 1 or step % self._interval == 0
-
-    def log(self, step: int, loss: float, max_loss: float, grad_norm: float, extra: Mapping[str, float]) -> None:
-        memory = self._memory.get_peak_stats()
-        rate = self._take_rate()
-        flops = rate * self.num_flops_per_token
-        mfu = 100 * flops / self.gpu_peak_flops
-        losses = {"loss_metrics/global_avg_loss": loss, "loss_metrics/global_max_loss": max_loss}
-        speed = {"throughput(tps)": rate, "tflops": flops / 1e12, "mfu(%)": mfu}
-        usage = {"memory/max_reserved(GiB)": memory.max_reserved_gib}
-        self.logger.log({**losses, "grad_norm": grad_norm, **speed, **usage, **extra}, step)
-        logger.info(
-            f"step: {step:2}  loss: {loss:8.5f}  grad_norm: {grad_norm:7.4f}  "
-            f"memory: {memory.max_reserved_gib:5.2f}GiB({memory.max_reserved_pct:.2f}%)  "
-            f"tps: {round(rate):,}  tflops: {flops / 1e12:,.2f}  mfu: {mfu:.2f}%"
-        )
-
-    def log_validation(self, loss: float, step: int, extra: Mapping[str, float] | None) -> None:
-        rate = self._take_rate()
-        self.logger.log({"validation_metrics/loss": loss, **(extra or {})}, step)
-        logger.info(f"validate step: {step:2}  loss: {loss:7.4f}  tps: {round(rate):,}")
-
-    def _take_rate(self) -> float:
-        now = time.perf_counter()
-        rate = self.ntokens_since_last_log / (now - self.time_last_log) / self._ranks_per_sample
-        self.ntokens_since_last_log, self.time_last_log = 0, now
-        self.data_loading_times.clear()
-        self._memory.reset_peak_stats()
-        return rate
+    def log(self, metrics: dict[str, float], step: int) -> None:
+        for logger in self._loggers:
+            logger.log(metrics, step)
 
     def close(self) -> None:
-        for outlet in self.logger:
-            outlet.close()
+        for logger in self._loggers:
+            logger.close()
+
+
+class Processor(MetricsProcessor):
+    """Adds the part of torchtitan 0.2.2's interface that `MetricLoggers` uses."""
+
+    num_flops_per_token: int
+
+    def __init__(self, config: MetricsProcessor.Config, **options: object) -> None:
+        super().__init__(config, **options)
+        self.time_last_log = time.perf_counter()
+
+    @property
+    def logger(self) -> Outlets:
+        return Outlets(self.loggers)
+
+    @logger.setter
+    def logger(self, outlets: Outlets) -> None:
+        self.loggers = [outlets]
+
+    @property
+    def time_last_log(self) -> float:
+        """The start of the throughput measurement. Setting it also restarts torchtitan's measurement."""
+        return self._time_last_log
+
+    @time_last_log.setter
+    def time_last_log(self, now: float) -> None:
+        self._time_last_log = now
+        self.reset()
+
+    def log(self, step: int, loss: float, max_loss: float, grad_norm: float, extra: dict[str, float]) -> None:
+        flops = self.num_flops_per_token * self.ntokens_since_last_log
+        self.log_async(step, loss, max_loss, grad_norm, extra, num_flops=flops)
+        self.flush()
+        self.time_last_log = time.perf_counter()
+
+    def log_validation(self, loss: float, step: int, extra: dict[str, float] | None) -> None:
+        super().log_validation(loss, step, extra)
+        self.time_last_log = time.perf_counter()
 
 
 class TitanMetrics(MetricLoggers):
-    """Logs metrics to the console, the event file, TensorBoard and W&B."""
+    """Computes metrics with torchtitan 0.5 and logs them to the console, the event file, TensorBoard and W&B."""
 
     def __init__(self, config: JobConfig, model: TitanModel, recorder: Recorder) -> None:
-        def writer() -> Any:
-            return TensorBoardLogger.Config().build(log_dir=f"{config.job.dump_folder}/{config.metrics.save_tb_folder}")
+        def build_processor(*loggers: TensorBoardLogger.Config) -> Processor:
+            settings = MetricsProcessor.Config(
+                loggers=list(loggers),
+                log_freq=config.metrics.log_freq,
+                disable_color_printing=config.metrics.disable_color_printing,
+                save_tb_folder=config.metrics.save_tb_folder,
+                save_for_all_ranks=config.metrics.save_for_all_ranks,
+            )
+            return Processor(
+                settings,
+                parallelism_context=model.dims,
+                device_memory_monitor=model.engine.device_memory_monitor,
+                dump_folder=config.job.dump_folder,
+                ft_enable=config.fault_tolerance.enable,
+                ft_replica_id=config.fault_tolerance.replica_id,
+                has_quantization=model.engine.has_quantization,
+            )
 
-        super().__init__(config, model, recorder, Processor(config, model), Outlets(), writer)
+        def build_writer() -> Outlets:
+            return build_processor(TensorBoardLogger.Config()).logger
+
+        super().__init__(config, model, recorder, build_processor(), Outlets(), build_writer)

@@ -20,7 +20,7 @@ from launcher.train.extras.recipes.recipe_model import TitanModel
 from launcher.train.extras.recipes.recipe_settings import load_config
 from launcher.train.runtime.config_errors import format_config_error
 
-#: Typical model FLOPs utilization (MFU). This is the value for torchtitan 0.2.2; version 0.4 has not been measured.
+#: Typical model FLOPs utilization (MFU). This is the value for torchtitan 0.2.2; version 0.5 has not been measured.
 TYPICAL_MFU = 0.35
 
 
@@ -48,11 +48,12 @@ def check_model(flags: Sequence[str], settings: RankSettings, *, gpu: str) -> di
     _, end_token = boundary_token_ids(config.training.dataset, config.training.dataset_path) or (None, None)
     if end_token is not None:  # A recipe's documents are delimited only by a recorded end token.
         notes += document_mask_warnings(config)
+    peak_flops = get_peak_flops(gpu.upper()) if gpu else None
     return {
         "problems": [problem] if problem else [],
         "vocabulary": config.recipe.model.vocab_size,
         "parameters": model.num_parameters,
         "tensors": shapes,
-        "speed": TYPICAL_MFU * get_peak_flops(gpu.upper()) / model.flops_per_token if gpu else 0.0,
+        "speed": TYPICAL_MFU * peak_flops / model.flops_per_token if peak_flops else 0.0,
         "note": "\n".join(notes),
     }
