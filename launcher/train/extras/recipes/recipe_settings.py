@@ -26,11 +26,14 @@ from launcher.config import titan_config
 from launcher.config.config_type import JobConfig
 from launcher.config.recipes import torchtitan_version
 from launcher.train.extras.recipes import fields
+from launcher.train.extras.recipes.flash_attention import make_flash_attention_optional
 from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
 from launcher.train.runtime.rank_signature import note_imported_code, note_version
 
-#: The ``sys.path`` entry that contains torchtitan 0.4.
+#: The ``sys.path`` entry that contains torchtitan 0.5.
 TORCHTITAN_DIR = str(Path(torchtitan.__file__).parents[1])
+#: The version that this process imported, whatever has been installed since.
+TORCHTITAN_VERSION = torchtitan_version()
 #: Seed used if the configuration sets none. All replica groups must start with identical weights.
 DEFAULT_SEED = 0
 
@@ -38,9 +41,11 @@ DEFAULT_SEED = 0
 def load_config(flags: Sequence[str]) -> Any:
     """Load the run's settings, and merge them with their recipe.
 
-    The first flag must be ``--job.config_file=FILE``. This also sets up logging and, on CPU, patches torchtitan.
+    The first flag must be ``--job.config_file=FILE``. This also sets up logging and patches torchtitan.
     """
     init_logger()
+    note_version("torchtitan", TORCHTITAN_VERSION)
+    make_flash_attention_optional()
     file, *overrides = flags
     with _use_older_torchtitan():
         config = titan_config.parse_job_config(Path(file.partition("=")[2]), overrides)
@@ -77,7 +82,7 @@ def build_tokenizer(config: JobConfig) -> Any:
 def _use_older_torchtitan() -> Iterator[None]:
     """Make the block import torchtitan 0.2.2, which defines the run's settings.
 
-    Version 0.4 must be on ``sys.path``. Modules that only the block imported stay in ``sys.modules``.
+    Version 0.5 must be on ``sys.path``. Modules that only the block imported stay in ``sys.modules``.
     """
     newer = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] == "torchtitan"}
     sys.path.remove(TORCHTITAN_DIR)
@@ -100,7 +105,6 @@ def _load_recipe(name: str, seq_len: int) -> Any:
             f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
         ) from None
 
-    note_version("torchtitan for recipes", torchtitan_version())
     recipe_fn = getattr(module, function_name, None)
     if not callable(recipe_fn):
         known = [
