@@ -11,6 +11,7 @@ three sizes. The sample of format 4 has two replica groups, a copied module and 
 ``1.15.0.tar.xz`` contains three runs that version 1.15.0 stored on Slurm, without their copies of the kit: a plain
 sbatch with arguments, a conventional job on two nodes, and a submitted run with ``--trainer torchtitan``.
 ``2.0.0.tar.xz`` contains the first two kinds and a compiled run, from torch 2.13. Zeros replace their keys.
+``tests/recipes/test_resume.py`` resumes ``2.0.0-recipe.tar.xz``.
 """
 
 from __future__ import annotations
