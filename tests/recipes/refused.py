@@ -26,6 +26,10 @@ def clipper(seq_len: int) -> Any:
     return recipe
 
 
+def section(seq_len: int) -> Any:
+    return llama3_debugmodel(seq_len).optim
+
+
 def seed(seq_len: int) -> Any:
     recipe = llama3_debugmodel(seq_len)
     recipe.debug.seed = 7

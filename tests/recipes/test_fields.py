@@ -10,8 +10,10 @@ from typing import Any
 ENGINE_FIELDS = {
     "": "model loss activation_remat dist_moe_runtime override",
     "optim": "optimizer lr_scheduler max_norm",
-    "training": "dtype mixed_precision_param mixed_precision_reduce",
+    "precision": "dtype param_dtype reduce_dtype",
+    "training": "",
     "parallelism": "data_parallel_replicate_degree data_parallel_shard_degree fsdp_reshard_after_forward "
+    "fsdp_unshard_in_current_stream "
     "fsdp_symm_mem_scope enable_sequence_parallel expert_parallel_degree context_parallel_load_balancer "
     "save_parallelism_folder pipeline_parallel_module_fqns_per_model_part "
     "pipeline_parallel_first_stage_less_layers pipeline_parallel_last_stage_less_layers "
@@ -25,9 +27,9 @@ ENGINE_FIELDS = {
 #: Fields that affect only the speed or the logging of torchtitan's own trainer.
 TORCHTITAN_TRAINER_FIELDS = (
     "garbage_collector",
-    "optim.enable_cuda_graph",
-    "training.disable_cuda_graphs",
-    "training.cuda_graph_per_microbatch_group",
+    "optim.enable_accelerator_graph",
+    "training.disable_accelerator_graphs",
+    "training.accelerator_graph_per_microbatch_group",
     "training.preprocess_microbatch_groups_lazily",
     "parallelism.fsdp_defer_gradient_reduction",
     "debug.enable_structured_logging",
@@ -44,7 +46,7 @@ def field_names(config_class: Any, sections: Any, prefix: str = "") -> Iterator[
 
 
 def test_every_torchtitan_config_field_has_exactly_one_support_category(titan: Any) -> None:
-    """If this fails after a torchtitan upgrade, check whether `titan4/` supports the new field."""
+    """If this fails after a torchtitan upgrade, check whether the adapter supports the new field."""
     from torchtitan.trainer import Trainer
 
     from launcher.train.extras.recipes.fields import IGNORED_FIELDS, MIRRORED_FIELDS, UNSUPPORTED_FIELDS
@@ -53,6 +55,7 @@ def test_every_torchtitan_config_field_has_exactly_one_support_category(titan: A
         f"{section}.{name}".lstrip(".") for section, text in ENGINE_FIELDS.items() for name in text.split()
     ]
     all_fields = field_names(Trainer.Config, ENGINE_FIELDS.keys())
+    mirrored_fields = [name for name in MIRRORED_FIELDS if not name.startswith("model.")]  # The engine reads `model`.
     assert sorted(
-        [*engine_fields, *MIRRORED_FIELDS, *UNSUPPORTED_FIELDS, *IGNORED_FIELDS, *TORCHTITAN_TRAINER_FIELDS]
+        [*engine_fields, *mirrored_fields, *UNSUPPORTED_FIELDS, *IGNORED_FIELDS, *TORCHTITAN_TRAINER_FIELDS]
     ) == sorted(all_fields)

@@ -1,4 +1,4 @@
-"""A heal of a torchtitan 0.4 recipe in the built-in trainer."""
+"""A heal of a torchtitan 0.5 recipe in the built-in trainer."""
 
 from __future__ import annotations
 

@@ -39,7 +39,6 @@ def logits(model: Any, samples: Any) -> Any:
             batch,
             parallelism_context=model.dims,
             parallelism=model.engine.config.parallelism,
-            max_context_length=LENGTH,
         )
         hidden = module(inputs, **extra)
         return module.lm_head(hidden)
@@ -48,17 +47,19 @@ def logits(model: Any, samples: Any) -> Any:
 @pytest.mark.usefixtures("float32_only")
 @pytest.mark.filterwarnings("ignore")  # transformers emits warnings.
 @pytest.mark.parametrize(
-    "recipe",
+    ("recipe", "layers"),
     [
-        "llama3:llama3_debugmodel",
-        "qwen3:qwen3_debugmodel",
-        "qwen3:qwen3_moe_debug",
-        "deepseek_v3:deepseek_v3_debugmodel",
-        "gpt_oss:gpt_oss_debugmodel",
+        pytest.param("llama3:llama3_debugmodel", None, id="llama"),
+        pytest.param("qwen3:qwen3_debugmodel", None, id="qwen3"),
+        pytest.param("qwen3:qwen3_moe_debug", 1, id="qwen3-experts-one-layer"),
+        pytest.param("qwen3:qwen3_moe_debug", None, id="qwen3-experts", marks=pytest.mark.release),
+        pytest.param("deepseek_v3:deepseek_v3_debugmodel", None, id="deepseek-v3"),
+        pytest.param("gpt_oss:gpt_oss_debugmodel", None, id="gpt-oss"),
     ],
-    ids=["llama", "qwen3", "qwen3-experts", "deepseek-v3", "gpt-oss"],
 )
-def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp_path: Path) -> None:
+def test_hf_round_trip_preserves_weights_and_logits(
+    titan: Any, recipe: str, layers: int | None, tmp_path: Path
+) -> None:
     import torch
     from huggingface_hub import save_torch_state_dict
     from transformers import AutoModelForCausalLM
@@ -69,8 +70,9 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     write_tokens(tmp_path / "tokens", range(200))
     extra_flags = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]
     config = titan.load_config(recipe_flags(f"{RECIPES}.{recipe}", *extra_flags))
-    model = titan.TitanModel(config, 0, RankSettings())
     model_config = config.recipe.model
+    model_config.layers = model_config.layers[:layers]
+    model = titan.TitanModel(config, 0, RankSettings())
     before = {
         name: local_shard(tensor).detach().clone() for name, tensor in hf_weights.unique_weights(model.module).items()
     }
@@ -130,7 +132,10 @@ def test_export_families_table_covers_exactly_torchtitan_models_with_state_dict_
         for name, value in vars(import_module(f"torchtitan.models.{file.parent.name}.model")).items()
         if getattr(value, "state_dict_adapter_cls", None)
     }
-    assert adapted_models == set(FAMILIES)
+    image_models = {
+        f"{family}MultimodalModel" for family in ("KimiK3", "MuseGlimmer", "MuseSpark", "Qwen35", "Qwen38FlashNext")
+    }
+    assert adapted_models == set(FAMILIES) | image_models
 
 
 def test_transformers_still_lacks_causal_lm_for_unsupported_families(titan: Any) -> None:

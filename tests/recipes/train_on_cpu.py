@@ -1,4 +1,4 @@
-"""Run ``torchtitan.train`` of torchtitan 0.4 on CPUs, with a tiny version of the example's recipe.
+"""Run ``torchtitan.train`` of torchtitan 0.5 on CPUs, with a tiny version of the example's recipe.
 
 Each rank appends its step and a hash of its weights to ``weights-<group>-<rank>`` in the output directory.
 """

@@ -1,4 +1,4 @@
-"""Recipe names and flags for the tests of torchtitan 0.4."""
+"""Recipe names and flags for the tests of torchtitan 0.5."""
 
 from __future__ import annotations
 

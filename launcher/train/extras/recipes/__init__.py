@@ -1,4 +1,4 @@
-"""The trainer's adapter for torchtitan 0.4, whose recipes are Python functions (``--recipe module:function``).
+"""The trainer's adapter for torchtitan 0.5, whose recipes are Python functions (``--recipe module:function``).
 
 For a recipe, `launcher.train.trainer` uses this package instead of `launcher.train.titan`. The run has the same
 settings as a run with a TOML file.

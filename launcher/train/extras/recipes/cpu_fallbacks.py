@@ -1,6 +1,6 @@
 """CPU implementations for trying a recipe without a GPU.
 
-torchtitan 0.4 implements some operations only for GPUs, and runs others in bfloat16, which is 50 times slower on many
+torchtitan 0.5 implements some operations only for GPUs, and runs others in bfloat16, which is 50 times slower on many
 CPUs.
 """
 
@@ -31,7 +31,7 @@ def patch_for_cpu(recipe: Any) -> None:
         device_name="cpu", reset_peak_stats=lambda: None, get_peak_stats=lambda: DeviceMemStats(*[0] * 6)
     )
     training_engine.build_device_memory_monitor = lambda: memory_monitor
-    torch.cpu.current_device = lambda: 0  # The engine passes it to a barrier.
+    vars(torch.cpu)["current_device"] = lambda: 0  # The engine passes it to a barrier, which rejects "cpu".
     attention._varlen_attn = varlen_attention
     attention.sdpa_kernel = lambda *_, **__: contextlib.nullcontext()  # It would allow only GPU kernels.
     attention.current_flash_attention_impl = lambda: "FA4"  # Only that one differentiates gpt-oss's attention sinks.

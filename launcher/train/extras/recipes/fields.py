@@ -1,4 +1,4 @@
-"""Fields of a torchtitan 0.4 recipe that the launcher rejects or reports as ignored.
+"""Fields of a torchtitan 0.5 recipe that the launcher rejects or reports as ignored.
 
 A test goes through all recipe fields to ensure that none is ignored silently.
 """
@@ -57,6 +57,7 @@ UNSUPPORTED_FIELDS: Mapping[str, str] = {
 IGNORED_FIELDS: Mapping[str, str] = {
     "dataloader": "training.dataset",
     "tokenizer": "model.hf_assets_path",
+    "vision_processor": "training.dataset",
     "hf_assets_path": "model.hf_assets_path",
     "validator": "validation.enable",
     "metrics": "metrics.log_freq",
@@ -149,7 +150,7 @@ def _check_model(recipe: Any) -> Iterator[str]:
     if getattr(recipe.dataloader, "num_mtp_layers", 0):
         yield "the recipe uses multi-token prediction (MTP), but the kit supports only one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:
-        yield "the recipe trains on images, but the kit reads only text; set model.vision_encoder to None"
+        yield "the recipe trains on images, but the kit reads only text; use the text-only model of that family"
     for kind in GROUP_DEPENDENT_MODULES:
         if next(recipe.model.traverse(kind.Config), None):
             yield f"{kind.__name__} is not supported: the result would depend on which replica groups take part"

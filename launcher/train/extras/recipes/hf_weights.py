@@ -1,4 +1,4 @@
-"""Import and export the weights of torchtitan 0.4 models in Hugging Face format.
+"""Import and export the weights of torchtitan 0.5 models in Hugging Face format.
 
 torchtitan's state dict adapters convert the weight names and layouts, and `hf_configs` builds ``config.json``.
 """

@@ -1,4 +1,4 @@
-"""A torchtitan 0.4 model, sharded over the ranks of a replica group."""
+"""A torchtitan 0.5 model, sharded over the ranks of a replica group."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MUTABLE_BUFFER_SUFFIXES = (EXPERT_TOKENS_SUFFIX, CUMULATIVE_COUNTS_SUFFIX, ".ins
 
 
 class TitanModel(ReplicaModel):
-    """One rank's shard of a torchtitan 0.4 model and its optimizer, computed by torchtitan's training engine."""
+    """One rank's shard of a torchtitan 0.5 model and its optimizer, computed by torchtitan's training engine."""
 
     _expert_counts_name = EXPERT_TOKENS_SUFFIX.removeprefix(".")
 
