@@ -1,8 +1,8 @@
-"""Custom torchtitan 0.4 recipes: Llama models that use Muon for the layers' matrices and AdamW for everything else.
+"""Custom torchtitan 0.5 recipes: Llama models that use Muon for the layers' matrices and AdamW for everything else.
 
     launcher submit --recipe examples.my_recipes:llama3_8b_muon --replicas 2 --training.steps 1000
 
-They need the torchtitan 0.4.0 that `make recipes` installs, not 0.5. See docs/guides/torchtitan.md for details.
+See docs/guides/torchtitan.md for details.
 """
 
 from typing import Any

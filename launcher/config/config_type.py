@@ -31,7 +31,7 @@ if TYPE_CHECKING:
         debug: Debug
         fault_tolerance: FaultTolerance
         recipe: Any
-        """torchtitan 0.4's config, which only `launcher.train.extras.recipes` sets and reads."""
+        """torchtitan 0.5's config, which only `launcher.train.extras.recipes` sets and reads."""
         ignored: list[str]
         """The fields that have no effect on a recipe, which that package also sets."""
 

@@ -127,7 +127,7 @@ def load_hf_weights(
         parameters: This rank's parameters, by name.
         adapter: torchtitan's state dict adapter, which converts Hugging Face names and layouts.
         is_tied: True to pass the adapter a placeholder output weight with each layer. For tied embeddings, the adapter
-            of torchtitan 0.4 requires either the embeddings or the output weight in every call.
+            of torchtitan 0.5 requires either the embeddings or the output weight in every call.
     """
     remaining = dict(parameters)
     placeholder = torch.empty(0)

@@ -12,13 +12,13 @@ from typing import Any
 
 from launcher.common.logs import ignore_errors
 
-#: Files that contain the training loop, in torchtitan 0.2.2 and 0.4.
+#: Files that contain the training loop, in torchtitan 0.2.2, 0.4 and 0.5.
 TRAINER_FILES = ("torchtitan/experiments/ft/train.py", "torchtitan/experiments/torchft/trainer.py")
 
 
 @dataclass(frozen=True)
 class RunningTrainer:
-    """A snapshot of the step count, fault tolerance settings and model of torchtitan's own trainer (0.2.2 or 0.4)."""
+    """A snapshot of the step count, fault tolerance settings and model of torchtitan's own trainer (0.2.2 to 0.5)."""
 
     completed_steps: int
     fault_tolerance: Any
