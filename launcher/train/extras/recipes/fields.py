@@ -6,6 +6,7 @@ A test goes through all recipe fields to ensure that none is ignored silently.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
 from operator import attrgetter
 from typing import Any
 
@@ -151,6 +152,9 @@ def _check_model(recipe: Any) -> Iterator[str]:
         yield "the recipe uses multi-token prediction (MTP), but the kit supports only one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:
         yield "the recipe trains on images, but the kit reads only text; use the text-only model of that family"
+    needs_attn_gym = recipe.model._owner.__name__ == "DeepSeekV4Model"  # The other such models fail when built.
+    if needs_attn_gym and not find_spec("attn_gym"):
+        yield "DeepSeek-V4 needs attn-gym 0.0.21, which the kit does not install; install it, or choose another model"
     for kind in GROUP_DEPENDENT_MODULES:
         if next(recipe.model.traverse(kind.Config), None):
             yield f"{kind.__name__} is not supported: the result would depend on which replica groups take part"
