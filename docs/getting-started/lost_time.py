@@ -91,9 +91,7 @@ class Assumptions:
     limit: float = assume(MINUTES_PER_DAY, "Slurm's time limit, or 0 if there is none")
     days: float = assume(45, "length of the run in days")
     # Gradient exchange.
-    compute: float = assume(
-        SHIPPED_STEP_SECONDS, "seconds that one node needs for a step of 0.5 million tokens"
-    )
+    compute: float = assume(SHIPPED_STEP_SECONDS, "seconds that one node needs for a step of 0.5 million tokens")
     gradients: float = assume(32, "gradient size in GB; the default is 8 billion parameters in float32")
     network: float = assume(GPUS_PER_NODE * INFINIBAND_GPU_BANDWIDTH / 1e9, "InfiniBand bandwidth per node in GB/s")
     ethernet: float = assume(ETHERNET_NODE_BANDWIDTH / 1e9, "Ethernet bandwidth per node in GB/s")

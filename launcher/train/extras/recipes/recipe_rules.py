@@ -13,15 +13,13 @@ from torchtitan.tools.utils import get_peak_flops
 
 from launcher.checkpoints.hf_model import has_safetensors
 from launcher.common.protocol.rank_settings import RankSettings
+from launcher.common.typical_speed import TYPICAL_MFU
 from launcher.data.document_masks import document_mask_warnings
 from launcher.data.mix import boundary_token_ids
 from launcher.train.extras.recipes import hf_weights
 from launcher.train.extras.recipes.recipe_model import TitanModel
 from launcher.train.extras.recipes.recipe_settings import load_config
 from launcher.train.runtime.config_errors import format_config_error
-
-#: Typical model FLOPs utilization (MFU). This is the value for torchtitan 0.2.2; version 0.5 has not been measured.
-TYPICAL_MFU = 0.35
 
 
 def check_model(flags: Sequence[str], settings: RankSettings, *, gpu: str) -> dict[str, Any]:
