@@ -16,6 +16,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from launcher.common.package_copy import RUNNING_COPY, START_FILE, repair_running_copy
+from launcher.common.startup import training_folders
 
 #: The directory that contains the running ``launcher`` package.
 PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -74,6 +75,18 @@ def end_safe_startup() -> None:
             del os.environ["PYTHONPATH"]
     if os.environ.get(SAFE_PATH_VARIABLE) == ONLY_AT_STARTUP:
         del os.environ[SAFE_PATH_VARIABLE]
+
+
+def prefer_training_folders() -> None:
+    """Give a torch, torchft or torchtitan on PYTHONPATH its precedence back.
+
+    ``multiprocessing`` gives each rank the launcher's ``sys.path``, in which PYTHONPATH comes last, and so do recent
+    Pythons for the fork server. torch finds its backends through package metadata, which must belong to the same torch.
+    """
+    folders = training_folders()
+    others = [entry for entry in sys.path if entry not in folders]
+    position = others.index(sysconfig.get_path("stdlib")) if sysconfig.get_path("stdlib") in others else 0
+    sys.path[:] = [*others[:position], *folders, *others[position:]]
 
 
 def add_working_directory() -> None:

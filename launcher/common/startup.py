@@ -40,14 +40,22 @@ def demote_pythonpath(*, also_for_torch: bool = False) -> None:
     Args:
         also_for_torch: Also move entries that contain one of `TRAINING_PACKAGES`. Used by processes that do not train.
     """
-    if not (variable := os.environ.get("PYTHONPATH")):
-        return
-    entries = {os.path.abspath(folder) for folder in variable.split(os.pathsep)}
+    entries = _pythonpath_entries()
     demoted = [folder for folder in sys.path if folder in entries]
     if not also_for_torch:
         demoted = [folder for folder in demoted if not has_training_packages(folder)]
     sys.path[:] = [folder for folder in sys.path if folder not in demoted] + demoted
 
 
+def training_folders() -> list[str]:
+    """Return the PYTHONPATH entries from which the ranks import one of `TRAINING_PACKAGES`."""
+    return [folder for folder in _pythonpath_entries() if has_training_packages(folder)]
+
+
 def has_training_packages(folder: str) -> bool:
     return any(os.path.isdir(os.path.join(folder, name)) for name in TRAINING_PACKAGES)
+
+
+def _pythonpath_entries() -> list[str]:
+    variable = os.environ.get("PYTHONPATH")
+    return [os.path.abspath(folder) for folder in variable.split(os.pathsep)] if variable else []

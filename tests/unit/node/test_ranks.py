@@ -188,3 +188,51 @@ def test_suspended_rank_counts_as_failed_only_if_stopped_in_consecutive_polls(tm
 
     assert polls[:-1] == [None] * (ranks.MAX_STOPPED_POLLS - 1)
     assert [failure.reason for failure in polls[-1] or ()] == [f"stopped: a signal suspended pid {process.pid}"]
+
+
+@pytest.mark.parametrize("entry", ["reporting_entry", "launcher.train.script"])
+def test_ranks_prefer_only_a_pythonpath_entry_that_contains_torch(tmp_path: Path, entry: str) -> None:
+    """The fork server and its ranks must agree, because torch finds its backends through package metadata."""
+    for package in ("torch_module/torch", "old_module/numpy"):
+        (tmp_path / package).mkdir(parents=True)
+        (tmp_path / package / "__init__.py").touch()
+    metadata = tmp_path / "torch_module/torch-9.0.dist-info/METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text("Name: torch\nVersion: 9.0\n")
+    (tmp_path / "old_module/reporting_entry.py").write_text(
+        """if True:
+        import importlib.metadata, importlib.util, sys
+        from launcher.train import rank
+
+        def report(*args):
+            folders = [importlib.util.find_spec(name).origin.split("/")[-3] for name in ("torch", "numpy")]
+            with open("report", "a") as file:
+                print(importlib.metadata.version("torch"), *folders, file=file)
+
+        def run(*args):
+            sys.modules.pop("torch", None)
+            rank.run = report
+            rank.run_forked(*args)
+
+        preload = report
+        """
+    )
+    code = f"""if True:
+        import reporting_entry, types
+        from launcher.common.startup import demote_pythonpath
+        from launcher.creation.run_creation import _package_versions
+        from launcher.node import ranks
+        from launcher.node.launch_spec import LaunchSpec
+
+        demote_pythonpath(also_for_torch=True)
+        assert _package_versions([])["torch"] == "9.0"
+        ranks.rank = types.SimpleNamespace(run_forked=reporting_entry.run)
+        spec = LaunchSpec(entry={entry!r}, flags=[], env={{}}, folder=".", ranks=1, master="h:1", nodes=["w0"])
+        node_ranks = ranks.Ranks(spec)
+        node_ranks.fork()
+        assert node_ranks.poll(30) == []
+        node_ranks.wait()
+    """
+    env = {**os.environ, "PYTHONPATH": f"{tmp_path}/old_module:{tmp_path}/torch_module"}
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=env, check=True, timeout=60)
+    assert set((tmp_path / "report").read_text().splitlines()) == {"9.0 torch_module site-packages"}
