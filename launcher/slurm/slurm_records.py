@@ -155,6 +155,11 @@ class Node:
         return not re.match(r"down|drain|drng|fail|unk|boot|pow|maint|inval|futr|ext", self.state)
 
     @property
+    def may_be_spare(self) -> bool:
+        """Whether a group could move here. On a degraded node (Slurm 26.11), jobs run, but some GPUs are drained."""
+        return self.is_up and not self.state.startswith("degr")
+
+    @property
     def is_drained(self) -> bool:
         """Whether the node is drained, draining, failing or has an invalid registration, as with missing GPUs."""
         return bool(re.match(r"drain|drng|fail|inval", self.state))

@@ -18,6 +18,6 @@ def can_run_without(slurm: Slurm, task: str, unwanted: Collection[str], *, num_n
     if not nodes:  # With PrivateData=nodes, the remaining nodes cannot be counted.
         return True
     examples = [node for node in nodes if node.name in unwanted]
-    available = [node for node in nodes if node.is_up and node.name not in excluded]
+    available = [node for node in nodes if node.may_be_spare and node.name not in excluded]
     suitable = [node for node in available if any(is_compatible_node(node, example) for example in examples)]
     return len(suitable) >= num_nodes

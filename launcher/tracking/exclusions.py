@@ -137,7 +137,8 @@ def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved
         has_suitable_gpus = node.gpus >= gpus and node.gpu_types in gpu_types
         # A run in a reservation can move only to reserved nodes, and any other run only to unreserved nodes.
         is_allowed = node.name in used_names or node.state.startswith("resv") == is_reserved
-        if node.is_up and has_suitable_gpus and is_allowed:
+        is_available = node.is_up if node.name in used_names else node.may_be_spare
+        if is_available and has_suitable_gpus and is_allowed:
             usable.append(node)
 
     # Infer the partition as the one that contains all used nodes. If several do, assume the smallest.

@@ -61,7 +61,7 @@ def _count_other_nodes(nodes: list[Node], tasks: list[_Task]) -> int:
     """Count the working nodes that the run does not occupy."""
     running = [group for job, group in tasks if job.state == "RUNNING"]
     occupied = {name for group in running for name in group.nodes}
-    return sum(node.is_up and node.name not in occupied for node in nodes)
+    return sum(node.may_be_spare and node.name not in occupied for node in nodes)
 
 
 def _groups_without_free_node(pending: list[_Task], nodes: list[Node], *, has_other_nodes: bool) -> list[GroupStatus]:

@@ -34,6 +34,13 @@ def test_node_that_failed_health_check_is_excluded_for_its_group() -> None:
     assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(3)) == ["w1"]
 
 
+@pytest.mark.parametrize(("states", "expected"), [("alloc alloc degraded", []), ("degraded alloc idle", ["w1"])])
+def test_degraded_node_keeps_its_group_but_is_no_spare(states: str, expected: list[str]) -> None:
+    nodes = slurm_nodes(3)
+    nodes = {name: replace(nodes[name], state=state) for name, state in zip(nodes, states.split(), strict=True)}
+    assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, nodes) == expected
+
+
 def test_node_exclusions_leave_enough_nodes_for_run() -> None:
     """The group's most recent node has priority for exclusion."""
     state = state_after_sigterm("unfit node: the fan is off")
