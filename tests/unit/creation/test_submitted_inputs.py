@@ -40,13 +40,14 @@ def is_stopped(fake_run, *, edited_after=10, twin_after=11, twin=f"60|1|{COMMAND
     fake_run.on("scontrol", "write", "batch_script", "60", out=details.get("twin_script", script))
     env = TASK | details.get("env", {})
     try:
-        reject_overwritten_experiment([Path("a.toml")], submitted_at, env, Slurm(fake_run), has_arguments=True)
+        reject_overwritten_experiment([Path("a.toml")], submitted_at, env, Slurm(fake_run))
     except UsageError as error:
         return "a.toml changed after sbatch" in str(error)
     return False
 
 
 AT_ONCE = {"edited_after": 0, "twin_after": 0}
+AFTER_SLEEP = {"edited_after": -1, "twin_after": 0}
 #: Slurm 24.11 and 26.05 do not list a job script's arguments in the queue.
 HIDDEN = {"own": "gpu 1 /clone|job.sh", "twin": "60|1|gpu 1 /clone|job.sh"}
 OTHER_FLAGS = {**HIDDEN, "twin_arguments": "a.toml --optimizer.lr 1"}
@@ -56,6 +57,9 @@ SWEEPS = {
     "in a loop, with the arguments in sacct": {**AT_ONCE, **HIDDEN, "submit_line_in": "sacct"},
     "in a loop, with the arguments in scontrol": {**AT_ONCE, **HIDDEN, "submit_line_in": "scontrol"},
     "by hand, with arguments that Slurm hides": HIDDEN,
+    "in a loop, with a profile exported": {**AT_ONCE, "env": {"TFT_PROFILE": "h100"}},
+    "in a loop, with another directive": {**AT_ONCE, "script": f"#SBATCH --time=5\n{SHIPPED}"},
+    "in a loop, with arguments that Slurm hides": {**AT_ONCE, **HIDDEN},
     "with a variable": {"env": {"TFT_EXTRA_ARGS": "--training.steps 5"}},
     "with an edited job script": {"script": f"module load cuda\n{SHIPPED}"},
 }
@@ -67,9 +71,9 @@ INNOCENT = {
     "a sweep by flags": {"twin": f"60|1|{COMMAND} --optimizer.lr 1"},
     "a sweep by size": {"twin": f"60|3|{COMMAND}"},
     "a sweep by job script": {"twin_script": f"export NCCL_ALGO=Ring\n{SHIPPED}"},
-    "a sweep by variables": {**AT_ONCE, "env": {"TFT_EXTRA_ARGS": "--optimizer.lr 1"}},
-    "a sweep by the job script's variables": {**AT_ONCE, "script": f'set -- --debug.seed "$SEED"\n{SHIPPED}'},
-    "a sweep by flags that Slurm hides": {**AT_ONCE, **OTHER_FLAGS},
+    "a fast sweep by flags": {**AT_ONCE, "twin": f"60|1|{COMMAND} --optimizer.lr 1"},
+    "a sweep by variables, after `sleep 1`": {**AFTER_SLEEP, "env": {"TFT_EXTRA_ARGS": "--optimizer.lr 1"}},
+    "a sweep by flags that Slurm hides, after `sleep 1`": {**AFTER_SLEEP, **OTHER_FLAGS},
     "a correction in a sweep by flags in sacct": {**OTHER_FLAGS, "submit_line_in": "sacct"},
     "a correction in a sweep by flags in scontrol": {**OTHER_FLAGS, "submit_line_in": "scontrol"},
     "a failed query": {"code": 1},
