@@ -39,16 +39,30 @@ def test_after_requeue_command_reuses_run_of_most_similar_earlier_command_unless
     ("before", "after", "expected"),
     [
         (["t.py --lr 0.1", "t.py --lr 0.2"], ["t.py --lr 0.2", "t.py --lr 0.3"], ["tft-5-2", "tft-5-3"]),
-        (["t.py a1 one", "t.py a1 two"], ["t.py b2 one", "t.py b2 two"], ["tft-5", "tft-5-2"]),
+        (
+            ["t.py --rdzv-endpoint a:1 one", "t.py --master_port=1 two"],
+            ["t.py --rdzv-endpoint b:2 one", "t.py --master_port=2 two"],
+            ["tft-5", "tft-5-2"],
+        ),
+        (["t.py mon one", "t.py mon two"], ["t.py tue one", "t.py tue two"], ["tft-5-3", "tft-5-2"]),
+        (["t.py --lr 0.1"], ["t.py --lr 0.3"], ["tft-5-2"]),
+        (["t.py --data_key fineweb-edu-100BT"], ["t.py --data_key fineweb-edu-350BT"], ["tft-5-2"]),
         (["t.py --lr 0.1", "t.py --lr 0.2"], ["t.py --lr 0.2", "t.py --lr 0.1"], ["tft-5-2", "tft-5"]),
     ],
-    ids=["a loop skips finished work", "two stages get another address", "background commands change their order"],
+    ids=[
+        "a loop skips finished work",
+        "two stages get another address",
+        "two stages get another date",
+        "a loop is requeued between two experiments",
+        "the experiments differ in what looks like a secret",
+        "background commands change their order",
+    ],
 )
-def test_after_requeue_finished_run_that_script_has_passed_goes_only_to_its_own_command(
+def test_after_requeue_finished_run_goes_only_to_its_own_command(
     tmp_path: Path, before: list[str], after: list[str], expected: list[str]
 ) -> None:
     outputs = Outputs(tmp_path)
-    first, _ = [claim_run(outputs, "5", line.split(), "0") for line in before]
+    first, *_ = [claim_run(outputs, "5", line.split(), "0") for line in before]
     first.finished.touch()
     assert [claim_run(outputs, "5", line.split(), "1").name for line in after] == expected
 
@@ -69,7 +83,7 @@ def test_launcher_run_outputs_default_to_slurm_submit_directory(
 
 
 def test_requeued_job_runs_its_new_command_in_the_same_run(tmp_path: Path) -> None:
-    for count, address in enumerate(["worker-0", "worker-1"]):
+    for count, address in enumerate(["--master-addr=worker-0", "--master-addr=worker-1"]):
         job = {"SLURM_JOB_ID": "5", "SLURM_RESTART_COUNT": str(count), "TFT_OUTPUTS": str(tmp_path)}
         command = [sys.executable, "-m", "launcher", "run", "/bin/echo", address]
         env = {**os.environ, **job, "PATH": str(tmp_path)}  # No Slurm command can be found.
