@@ -11,6 +11,8 @@ from typing import Any
 #: The files of a Hugging Face model that contain such settings, in order of precedence.
 GENERATION_CONFIG_FILE = "generation_config.json"
 MODEL_CONFIG_FILE = "config.json"
+#: The key in ``config.json`` that names the exported run and step. It omits the path, because exports get published.
+SOURCE_KEY = "exported_from"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

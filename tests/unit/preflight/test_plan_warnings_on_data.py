@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
+from launcher.checkpoints.export_defaults import SOURCE_KEY
+from launcher.preflight.resuming.repeated_data import choose_new_seed
+from launcher.run.directory import Outputs
+from launcher.train.export_folder import describe_source
 from tests.support import resumes
 from tests.support.data_files import write_tokens
 from tests.support.resumes import submit
@@ -34,7 +40,33 @@ def test_second_and_third_stage_reshuffle_the_data_that_an_earlier_one_has_read(
     Path("outputs/assets/a").rename("outputs/assets/renamed")
     Path("outputs/assets/a").symlink_to("renamed")
     third = submit("--training.dataset=renamed=1,b=1", weights=checkpoint)
-    assert [run.config.debug.seed for run in (first, second, third)] == [42, 0, 1]
+    assert len({run.config.debug.seed for run in (first, second, third)}) == 3
+
+
+def test_second_stages_of_a_sweep_over_seeds_stay_different():
+    seeds = set()
+    for seed in (0, 1, 2):
+        Path("c.toml").write_text(f"{resumes.CONFIG}[debug]\nseed = {seed}\n")
+        first = submit()
+        seeds |= {seed, submit(weights=first.save(20)).config.debug.seed}
+    assert len(seeds) == 6
+
+
+@pytest.mark.parametrize(
+    ("dataset", "is_run_deleted", "is_reshuffled"), [("a", False, True), ("b", False, False), ("a", True, True)]
+)
+def test_run_from_an_export_does_not_repeat_the_samples(dataset, is_run_deleted, is_reshuffled):
+    first = submit()
+    Path("export").mkdir()
+    Path("export/config.json").write_text(json.dumps({SOURCE_KEY: describe_source(first.save(20))}))
+    if is_run_deleted:
+        shutil.rmtree(first.run.path)
+    flags = ["--checkpoint.initial_load_path=export", f"--training.dataset={dataset}"]
+
+    new_seed = choose_new_seed(resumes.parse_quickly(Path("c.toml"), flags), flags, Outputs(Path("outputs")))
+
+    assert bool(new_seed) == is_reshuffled
+    assert not new_seed or new_seed.note.startswith(first.name)
 
 
 def test_seed_stays_for_a_flag_for_other_data_and_for_a_run_that_has_started_with_it():
