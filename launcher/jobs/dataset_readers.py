@@ -98,7 +98,7 @@ def _identify(path: str) -> Dataset:
 def _has_original_data(run: RunDir, changed: set[str], inspect: Callable[[str], Dataset]) -> bool:
     """Return True if a ``changed`` path still holds the run's initial training data."""
     try:
-        saved = SavedRun(run, run.manifest())
+        saved = SavedRun.of(run)
         parts = _training_sets(saved)
         for part, recorded in zip(parts, saved.manifest.datasets, strict=False):
             original = Dataset(path=part.path, tokens=recorded["tokens"], fingerprint=recorded.get("fingerprint", ""))
@@ -119,7 +119,7 @@ def _location(dataset: MixEntry) -> str:
 
 def _data_paths(run: RunDir) -> set[str]:
     try:
-        saved = SavedRun(run, run.manifest())
+        saved = SavedRun.of(run)
         parts = _training_sets(saved)
         if saved.value("validation.enable"):
             sets = saved.value("validation.dataset", DEFAULT_VALIDATION_SET)
