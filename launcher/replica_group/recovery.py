@@ -27,6 +27,7 @@ from launcher.replica_group.restart_policy import (
     load_failures,
     save_failure,
 )
+from launcher.run.group_count import read_group_count
 from launcher.run.setup_advice import suggest_fallback
 from launcher.slurm.spare_nodes import can_run_without
 
@@ -88,9 +89,13 @@ def _may_be_node_fault(context: TaskContext, failure: Failure, record: FailureRe
     return ending.cause is Cause.HANG
 
 
+def _current_groups(context: TaskContext) -> range:
+    return range(read_group_count(context.run, context.manifest.group_size))
+
+
 def _can_rule_out_nodes(context: TaskContext, record: FailureRecord) -> bool:
     """Return True if no other group has failed at the same step, and the group can get other nodes."""
-    for group in set(range(context.manifest.group_size)) - {context.replica}:
+    for group in set(_current_groups(context)) - {context.replica}:
         for event in read_recent_events(context.run.events(group)):
             if isinstance(event, ExitEvent) and (event.step, event.cause) == (record.step, record.cause.name):
                 return False
@@ -146,7 +151,7 @@ def _has_environment_failed_everywhere(context: TaskContext) -> bool:
     A group on a node with a compiler needs minutes to become ready, so the absence of ready groups proves nothing.
     """
     started, failed = set(), set()
-    for group in {*range(context.manifest.group_size), context.replica}:
+    for group in {*_current_groups(context), context.replica}:
         events = read_recent_events(context.run.events(group))
         if any(isinstance(event, LaunchEvent) for event in events):
             started.add(group)
@@ -156,11 +161,11 @@ def _has_environment_failed_everywhere(context: TaskContext) -> bool:
 
 
 def _is_other_group_ready(context: TaskContext) -> bool:
-    """Return True if another of the run's original groups is waiting to train.
+    """Return True if another of the run's groups is waiting to train.
 
     That suggests that the code works.
     """
-    for group in range(context.manifest.group_size):
+    for group in _current_groups(context):
         if group == context.replica:
             continue
         events = read_recent_events(context.run.events(group))

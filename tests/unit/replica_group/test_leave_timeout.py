@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.common.events.event_types import CheckpointEvent, LeaveEvent
+from launcher.common.events.event_types import CheckpointEvent, LeaveEvent, ResizeEvent
+from launcher.jobs.runs import record_user_event
 from launcher.replica_group import attempt as attempt_module
 from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.leave_requests import LeaveRequests
@@ -50,11 +51,15 @@ def test_cancelled_ranks_get_another_day_only_if_their_latest_save_fails(
         pytest.param(1, [LeaveEvent(step=9), CheckpointEvent(step=9)], 5, id="a hang after the save"),
         pytest.param(1, [], 5, id="a hang in the step"),
         pytest.param(2, [LeaveEvent(step=9)], 5, id="another group has the weights"),
+        pytest.param(2, [LeaveEvent(step=9, is_last=True)], 35, id="the other group was lost"),
     ],
 )
-def test_only_group_may_finish_its_save_when_it_moves(tmp_path, monkeypatch, groups, events, minutes):
+@pytest.mark.parametrize("is_scaled", [False, True])
+def test_only_group_may_finish_its_save_when_it_moves(tmp_path, monkeypatch, groups, events, minutes, is_scaled):
     run = Outputs(tmp_path).run_for_array(50)
-    run.create(replace(MANIFEST, saves=True, group_size=groups))
+    run.create(replace(MANIFEST, saves=True, group_size=3 - groups if is_scaled else groups))
+    if is_scaled:
+        record_user_event(run, ResizeEvent(replicas=groups))
     context = SimpleNamespace(run=run, manifest=run.manifest(), replica=0, nodes=["worker-1"])
     requests = LeaveRequests(leave_slot=0, notice=0.0, query_end_time=lambda: None)
     requests._on_move_signal(signal.SIGUSR1, None)
