@@ -53,6 +53,11 @@ def is_secret(name: str, value: str) -> bool:
     return True
 
 
+def is_secret_variable(name: str, value: str) -> bool:
+    """Return True if a variable holds a credential, and not the path of one."""
+    return is_secret(name, value) and not os.path.isabs(value)
+
+
 def has_secret_name(name: str, value: str) -> bool:
     """Return True if ``name`` may hold a credential. This is the rule for text that is only shown."""
     is_plain = PLAIN_VALUE_PATTERN.fullmatch(value) or PLACEHOLDER_PATTERN.fullmatch(value)
@@ -73,9 +78,7 @@ class SecretHider:
     ) -> None:
         self._table = table
         self._rule = rule
-        variables = {
-            name: value for name, value in os.environ.items() if is_secret(name, value) and not os.path.isabs(value)
-        }
+        variables = {name: value for name, value in os.environ.items() if is_secret_variable(name, value)}
         pairs = [pair for values in (variables, *known) for pair in values.items()]
         searched = {value: name for name, value in pairs if len(value) >= MIN_SEARCHED_CHARS}
         self._searched = sorted(searched.items(), key=lambda pair: -len(pair[0]))

@@ -6,9 +6,11 @@ copy otherwise. ``__file__`` remains the original path, so that the module finds
 
 from __future__ import annotations
 
+import contextlib
 import linecache
+import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
@@ -20,7 +22,7 @@ from launcher.common.files import exists_in_listing
 from launcher.common.logs import ignore_errors
 from launcher.config.user_code import is_user_file
 from launcher.run.directory import RunDir
-from launcher.run.module_copies import ModuleCopy, read_module, store_modules, stored_modules
+from launcher.run.module_copies import ModuleCopy, find_edited_modules, read_module, store_modules, stored_modules
 from launcher.run.run_code import require_ownership
 
 
@@ -41,8 +43,9 @@ class CopyLoader(SourceFileLoader):
 class CopyFinder:
     """Stores each of the user's modules at its first import, and replaces one that has changed since."""
 
-    def __init__(self, run: RunDir) -> None:
+    def __init__(self, run: RunDir, *, is_read_only: bool = False) -> None:
         self._run = run
+        self._is_read_only = is_read_only
         self._stored: set[str] = set()
 
     def refresh(self) -> None:
@@ -60,6 +63,8 @@ class CopyFinder:
 
     def _select_spec(self, name: str, found: ModuleSpec | None) -> ModuleSpec | None:
         if found and found.origin and type(found.loader) is SourceFileLoader and is_user_file(found.origin):
+            if name not in self._stored and self._is_read_only:
+                return found
             if name not in self._stored:
                 store_modules(self._run, {name: found.origin})
                 self.refresh()
@@ -94,3 +99,27 @@ def use_module_copies(signature_file: str) -> None:
         finder.refresh()
         if not inherited:
             sys.meta_path.insert(0, finder)
+
+
+@contextlib.contextmanager
+def importing_copies(folder: str) -> Iterator[None]:
+    """Import the user's modules from the run in ``folder``, if any, during a block. That run is not changed.
+
+    The process gets its own modules back afterwards, because it may go on to submit another experiment.
+    """
+    if not folder:
+        yield
+        return
+    run = RunDir(Path(folder))
+    finder = CopyFinder(run, is_read_only=True)
+    finder.refresh()
+    edited = {name: sys.modules.pop(name) for name in find_edited_modules(run, os.environ) if name in sys.modules}
+    sys.meta_path.insert(0, finder)
+    try:
+        yield
+    finally:
+        sys.meta_path.remove(finder)
+        for name in stored_modules(run):
+            if isinstance(getattr(sys.modules.get(name), "__loader__", None), CopyLoader):
+                del sys.modules[name]
+        sys.modules.update(edited)

@@ -117,7 +117,7 @@ def test_only_group_stops_at_once_after_an_edit_that_removes_a_layer(workspace, 
     (workspace.root / "mine.py").write_text(MODULE.replace("step.step == 5", "False"))
     advice = f"submit --resume {run.name} --cluster local"
     assert f"Undo the change and run `launcher {advice}`" in terminal.text
-    workspace.with_env({"TFT_RANKS_PER_NODE": "1"}).launcher(*advice.split(), timeout=200)
+    workspace.with_env({"TFT_RANKS_PER_NODE": "1"}).launcher(*advice.split(), "--code=current", timeout=200)
 
 
 def test_groups_without_checkpoints_continue_once_one_is_restored(workspace, start, tmp_path):

@@ -32,6 +32,7 @@ IGNORED_BY = {
     "trainer": ("kit", USER_CODE),
     "sums": ("float8", USER_CODE),
     "batch_schedule": ("elastic", USER_CODE),
+    "code": ("current", USER_CODE),
     "overlap": ("on", USER_CODE),
     "micro_batches_per_group": ("2", USER_CODE),
     "compare_every": ("8", USER_CODE),
