@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ import pytest
 from launcher.common.events.event_types import LaunchEvent
 from launcher.common.events.launcher_log import record_event
 from launcher.common.protocol.torchft_adapter import load_native_module
+from launcher.creation.task_record import Task, find_run
 from launcher.lighthouse.client import parse_url
 from launcher.node import gpus
 from launcher.node.task_context import TaskContext
@@ -109,7 +110,13 @@ def env(hostile_dir: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch)
 def join_task(fake_run: FakeRun) -> Callable[..., TaskContext]:
     fake_run.on("squeue")
     fake_run.on("scontrol", "show", "job", out="JobId=51 TimeLimit=UNLIMITED")
-    return lambda env, *script: join_run(env, Slurm(fake_run), check_and_create_run, script)
+
+    def join(env: Mapping[str, str], *script: str) -> TaskContext:
+        task = Task(mode="replica", words=(), script="", env=env)
+        run = find_run(task) or task.shell_outputs.run_for_array(int(env["SLURM_ARRAY_JOB_ID"]))
+        return join_run(run, env, Slurm(fake_run), check_and_create_run, script)
+
+    return join
 
 
 @pytest.fixture

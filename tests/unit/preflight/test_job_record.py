@@ -6,6 +6,7 @@ from launcher.common.errors import UsageError
 from launcher.config.settings import Settings
 from launcher.preflight.job_record import job_warnings
 from launcher.replica_group.join import join_run
+from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 from launcher.task import check_and_create_run
 
@@ -42,4 +43,4 @@ def test_first_task_rejects_what_submit_rejects(tmp_path, variables, error):
     array = {"JOB_ID": "7", "TASK_ID": "0", "TASK_COUNT": "1", "TASK_MIN": "0", "TASK_MAX": "0"}
     env = {f"SLURM_ARRAY_{name}": value for name, value in array.items()} | {"TFT_OUTPUTS": str(tmp_path)}
     with pytest.raises(UsageError, match=error):
-        join_run(env | variables, Slurm(), check_and_create_run, ["train.py"])
+        join_run(Outputs(tmp_path).run_for_array(7), env | variables, Slurm(), check_and_create_run, ["train.py"])
