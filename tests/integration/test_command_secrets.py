@@ -26,8 +26,9 @@ def test_requeued_command_finds_its_run_and_its_alert_command(tmp_path):
         )
         assert result.stdout == f"SH-{count}\n"
         assert "without the kit" not in result.stderr
+        (run,) = Outputs(tmp_path / "outputs").runs()
+        run.finished.unlink()  # The requeue interrupts the command. A finished run goes only to an equal command.
 
-    (run,) = Outputs(tmp_path / "outputs").runs()
     assert [path for path in tmp_path.rglob("*") if path.is_file() and b"HUSH" in path.read_bytes()] == [run.record]
     assert run.record.stat().st_mode & 0o777 == 0o600
     assert restore_command(run.manifest().on_alert, run) == ": HUSH-alert"
