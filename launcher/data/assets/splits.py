@@ -10,24 +10,19 @@ from collections.abc import Sequence
 from launcher.common.errors import UsageError
 from launcher.common.system import Echo
 from launcher.data.assets.formats.file_types import stem_and_format
-from launcher.data.assets.text_folder import HELD_OUT_NAMES, NamedInput
+from launcher.data.assets.text_folder import HELD_OUT_NAMES, NamedInput, is_source_code
 
 TRAIN_NAMES = "train(?:ing)?"
 #: Matches a split in the path of a file of records, such as ``data/train-00000-of-00002.parquet``.
 RECORDS_SPLIT_PATTERN = re.compile(rf"(?<![^/_.-])(?:({TRAIN_NAMES})|{HELD_OUT_NAMES})(?![^/_.-])", re.IGNORECASE)
 #: Matches a split in the path of plain text, such as ``wiki.test.txt`` or ``test/1.txt``, but not ``blood-test.txt``.
 TEXT_SPLIT_PATTERN = re.compile(rf"(?<![^/.])(?:({TRAIN_NAMES})|{HELD_OUT_NAMES})(?![^/.])", re.IGNORECASE)
-SOURCE_FILE_PATTERN = re.compile(
-    r"\.(?:py|ipynb|[ch](?:pp)?|cc|cs|cu|go|rs|java|kt|scala|[jt]sx?|rb|php|swift|sh|lua|jl|hs|ml|pl|[mrR]|f90|sql)$"
-)
-#: A folder is a repository if source files have more than this share of its text.
-MIN_CODE_FRACTION = 0.1
 MAX_SUGGESTED_PATTERNS = 10
 
 
 def reject_mixed_splits(folder: NamedInput, imported: set[str]) -> None:
     """Reject a folder with training and held-out files, unless the dataset already contains one of the latter."""
-    if _is_source_code(folder):
+    if is_source_code(folder.files):  # A repository's tests are training data.
         return
     splits = {file.name: _find_split(file.name) for file in folder.files}
     held_out = [file for file in folder.files if (split := splits[file.name]) and not split[1]]
@@ -64,7 +59,7 @@ def warn_about_held_out_files(inputs: Sequence[NamedInput], echo: Echo) -> None:
     paths = [
         os.path.join(folder, file.name).removeprefix(common_parent).lstrip("/")
         for each, folder in zip(inputs, folders, strict=True)
-        if not _is_source_code(each)
+        if not is_source_code(each.files)
         for file in each.files
     ]
     held_out = [path for path in paths if (split := _find_split(path)) and not split[1]]
@@ -73,12 +68,6 @@ def warn_about_held_out_files(inputs: Sequence[NamedInput], echo: Echo) -> None:
             f"{len(held_out):,} of {len(paths):,} files look like validation or test data, such as {held_out[0]}. The "
             "model will train on them unless you specify only the other files"
         )
-
-
-def _is_source_code(folder: NamedInput) -> bool:
-    """Return True for a repository, whose tests are training data. A dataset has at most a few scripts."""
-    code_bytes = sum(file.size for file in folder.files if SOURCE_FILE_PATTERN.search(file.name))
-    return code_bytes > MIN_CODE_FRACTION * sum(file.size for file in folder.files)
 
 
 def _find_split(path: str) -> re.Match[str] | None:

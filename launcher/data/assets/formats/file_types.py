@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import lzma
+import re
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +29,10 @@ FORMATS = {
     ".feather": "table",
 }
 COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
+SOURCE_FILE_PATTERN = re.compile(
+    r"\.(?:py|ipynb|[ch](?:pp)?|cc|cs|cu|go|rs|java|kt|scala|[jt]sx?|rb|php|swift|sh|lua|jl|hs|ml|pl|[mrR]|f90|sql"
+    r"|[cm]js|vue|svelte|dart|exs?|erl|clj|zig)$"
+)
 
 
 class FileAccessError(KitError):
