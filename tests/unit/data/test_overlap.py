@@ -65,6 +65,8 @@ def test_validation_leakage_detects_excerpt_of_long_training_document(tmp_path: 
     book = [token for document in DOCUMENTS for token in document]
     training = write_dataset(tmp_path / "training", book=[book])
     assert overlap.find_validation_leakage(write_dataset(tmp_path / "end", end=[book[-900:]]), training)[:2] == (1, 1)
+    cut_out = write_dataset(tmp_path / "cut", cut=[[501, 502, *book[900:1800], 503]])
+    assert overlap.find_validation_leakage(cut_out, training).is_mostly_copied
     assert overlap.find_validation_leakage(write_dataset(tmp_path / "new", new=[book[::-1]]), training)[:2] == (1, 0)
 
 

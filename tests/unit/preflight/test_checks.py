@@ -301,7 +301,7 @@ def test_validation_seq_len_and_batch_size_default_to_training_values() -> None:
     assert run_preflight(*flags, "--validation.seq_len=256").flags[-1] == "--validation.local_batch_size=1"
 
 
-def test_preflight_warns_about_validation_sets_that_overlap_training_data() -> None:
+def test_preflight_rejects_a_copy_of_the_training_data_as_validation_set_and_warns_about_the_dataset_itself() -> None:
     def leakage_warnings(*sets: str) -> list[str]:
         flags = ("--validation.enable", f"--validation.dataset={','.join(sets)}")
         return [line for line in run_preflight(*flags).messages if "validation set" in line]
@@ -309,12 +309,10 @@ def test_preflight_warns_about_validation_sets_that_overlap_training_data() -> N
     write_tokens(Path("outputs/assets/copy/b"), range(1025))
     write_tokens(Path("outputs/assets/new/c"), range(1025, 0, -1))
     assert leakage_warnings("new") == []
-    warnings = leakage_warnings("mine", "new", "copy")
-    assert [re.findall(r"set (\w+): (\d of \d)", line) for line in warnings] == [
-        [("mine", "1 of 1")],
-        [("copy", "1 of 1")],
-    ]
-    assert "outputs/assets/mine/a.bin" in warnings[1]
+    (warning,) = leakage_warnings("mine", "new")
+    assert "set mine: 1 of 1 checked passages, such as one in outputs/assets/mine/a.bin" in warning
+    with pytest.raises(UsageError, match=r"contains the validation set copy: 1 of 1 .*outputs/assets/mine/a.bin"):
+        leakage_warnings("mine", "new", "copy")
 
 
 def test_initial_load_path_is_rejected_unless_it_is_a_complete_compatible_checkpoint() -> None:

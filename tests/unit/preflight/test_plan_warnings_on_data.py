@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.common.errors import UsageError
 from tests.support import resumes
 from tests.support.data_files import write_tokens
 from tests.support.resumes import submit
@@ -91,6 +92,32 @@ def test_dataset_flag_overrides_the_configs_path_and_two_flags_get_a_warning():
 def test_validation_file_in_training_folder_gets_warning():
     write_tokens(Path("outputs/assets/a/web.val"), range(20))
     assert "look like validation or test data: web.val." in submit().text
+
+
+def test_new_run_does_not_validate_on_its_training_data_but_a_resume_and_a_replay_do():
+    resumes.write_dataset("outputs/assets/copy", 1, [700])
+    for name in "copy", "outputs/assets/a/part0.bin":
+        with pytest.raises(UsageError, match="the training data contains the validation set") as caught:
+            submit("--validation.enable", f"--validation.dataset={name}")
+    deliberate = submit("--validation.enable", re.search("`(--.*)`", str(caught.value))[1])
+    assert "too optimistic" in deliberate.text
+
+    # Versions up to 2.0 created such runs.
+    deliberate.edit_manifest(extra_args=[*deliberate.run.manifest().extra_args, "--validation.dataset=copy"])
+    checkpoint = deliberate.save(10)
+    for run in submit(resume=deliberate.name), submit(replay=deliberate.name):
+        assert "warning: the training data contains text from the validation set copy" in run.text
+    with pytest.raises(UsageError, match="the training data contains the validation set"):
+        submit("--validation.enable", "--validation.dataset=copy", weights=checkpoint)
+
+
+@pytest.mark.parametrize("lengths", [(20, 20), (20, 30)], ids=["same length", "other length"])
+def test_shared_boilerplate_gets_only_a_warning(lengths):
+    for name, token, length in zip(["train", "held"], [0, 1000], lengths, strict=True):
+        documents = [[*range(400), *[token + number] * length] for number in range(40)]
+        write_tokens(Path("outputs/assets", name, "a"), *documents)
+    run = submit("--training.dataset=train", "--validation.enable", "--validation.dataset=held")
+    assert "warning: the training data contains text from the validation set held" in run.text
 
 
 @pytest.mark.parametrize("remainder", ["old.source", "old.bin"])
