@@ -5,8 +5,10 @@ from __future__ import annotations
 import enum
 import shutil
 from collections.abc import Iterator
+from dataclasses import asdict
 from typing import NamedTuple
 
+from launcher.checkpoints.hf_model import HF_CONFIG_FILE, has_safetensors
 from launcher.checkpoints.on_disk import STATE_BYTES_PER_PARAMETER
 from launcher.common.formatting import format_bytes
 from launcher.common.logs import ignore_errors
@@ -46,6 +48,15 @@ def describe_model(config: JobConfig, settings: Settings, parameters: int) -> st
     name = model.name if is_resized or is_recipe_name(model.name) else f"{model.name} {model.flavor}"
     size = f", {parameters:,} parameters" if parameters else ""
     return f"{name}{size} ({settings.config})"
+
+
+def describe_adopted_sizes(config: JobConfig) -> Iterator[str]:
+    """Yield a line with the sizes of a Llama that starts from Hugging Face weights."""
+    folder = config.checkpoint.initial_load_path
+    if config.model.name == "llama3" and folder and has_safetensors(folder):
+        sizes = {name: value for name, value in asdict(config.model.sizes).items() if value is not None}
+        listed = ", ".join(f"{name} {str(value).lower().removesuffix('.0')}" for name, value in sizes.items())
+        yield f"from the weights' {HF_CONFIG_FILE}: {listed}"
 
 
 def describe_resources(settings: Settings, method: str) -> str:

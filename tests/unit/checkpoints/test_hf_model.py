@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import itertools
 import json
 import os
 from collections.abc import Callable, Mapping
@@ -64,6 +66,92 @@ def test_hf_weights_with_different_sizes_are_rejected_with_differences(tmp_path:
 def test_sizes_from_hf_config_rejects_unsupported_or_invalid_values(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         hf_model.sizes_from_hf_config({**LLAMA_1B_CONFIG, **change})
+
+
+def sizes_of_transformers(config):
+    from transformers import LlamaConfig
+
+    parsed = LlamaConfig.from_dict(copy.deepcopy(config))
+    parsed.standardize_rope_params()  # The model does this again before it computes the frequencies.
+    rope = parsed.rope_parameters
+    scaling = {"rope_factor": 1.0}
+    if rope["rope_type"] == "llama3":
+        scaling = {name: rope[key] for name, key in hf_model.HF_ROPE_SCALING_KEYS.items()}
+    sizes = {name: getattr(parsed, key) for name, key in hf_model.HF_SIZE_KEYS.items()}
+    return {**sizes, **scaling, "rope_theta": rope["rope_theta"]}
+
+
+WITHOUT_ROPE = {key: value for key, value in LLAMA_1B_CONFIG.items() if not key.startswith("rope_")}
+SCALING = LLAMA_1B_CONFIG["rope_scaling"]
+WITHOUT_LENGTH = {key: value for key, value in SCALING.items() if key != "original_max_position_embeddings"}
+UNSCALED = {"rope_type": "default", "rope_theta": 5e5}
+
+
+@pytest.mark.parametrize(
+    "rope",
+    [
+        {},
+        {"rope_theta": 500000, "rope_scaling": None},
+        {"rope_theta": 5e5, "rope_scaling": SCALING},
+        {"rope_theta": 5e5, "rope_scaling": {"type": "llama3", **ROPE}},
+        {"rope_parameters": UNSCALED},
+        {"rope_parameters": ROPE_PARAMETERS},
+        {"rope_theta": 5e5, "rope_parameters": SCALING},
+        {"rope_scaling": ROPE_PARAMETERS},
+        {"rope_theta": 5e5, "rope_parameters": UNSCALED, "rope_scaling": SCALING},
+        {"rope_theta": 5e5, "rope_parameters": ROPE_PARAMETERS, "rope_scaling": SCALING},
+        {"rope_scaling": WITHOUT_LENGTH, "max_position_embeddings": 4096, "partial_rotary_factor": 1.0},
+        {"rope_scaling": WITHOUT_LENGTH, "original_max_position_embeddings": 512},
+    ],
+)
+@pytest.mark.parametrize("omitted", ["", "num_key_value_heads", "rms_norm_eps", "tie_word_embeddings", "head_dim"])
+def test_consistent_config_has_the_sizes_that_transformers_reads(rope, omitted):
+    config = {key: value for key, value in WITHOUT_ROPE.items() if key != omitted} | rope
+    assert hf_model.sizes_from_hf_config(config) == sizes_of_transformers(config)
+
+
+def test_every_mixture_of_rope_layouts_is_read_as_transformers_does_or_rejected():
+    tables = [None, UNSCALED, SCALING, ROPE_PARAMETERS, WITHOUT_LENGTH, ROPE_PARAMETERS | {"factor": 8.0}, ROPE]
+    others = [{}, {"rope_theta": 1e4}, {"rope_theta": 5e5}, {"original_max_position_embeddings": 512}]
+    errors = []
+    for scaling, parameters, other in itertools.product(tables, tables, others):
+        config = {**WITHOUT_ROPE, "rope_scaling": scaling, "rope_parameters": parameters, **other}
+        try:
+            sizes = hf_model.sizes_from_hf_config(config)
+        except ValueError as error:
+            errors.append(str(error))
+            continue
+        assert sizes == sizes_of_transformers(config)
+    assert all("contradicts itself" in error for error in errors)
+
+
+@pytest.mark.parametrize(
+    ("rope", "message"),
+    [
+        ({"rope_theta": 1e4, "rope_parameters": UNSCALED}, "rope_theta is 10000.0, but transformers uses 500000.0"),
+        ({"rope_parameters": UNSCALED, "rope_scaling": SCALING}, "rope_parameters.rope_theta is 500000.0, but"),
+        ({"rope_parameters": SCALING | {"factor": 8}, "rope_scaling": SCALING}, "rope_parameters.factor is 8, but"),
+        ({"rope_parameters": UNSCALED | ROPE}, "rope_parameters.factor is 32.0, but transformers uses 1.0"),
+        ({"rope_scaling": SCALING | {"type": "linear"}}, "rope_scaling.type is linear, but"),
+        ({"rope_parameters": {"full_attention": UNSCALED}}, "one table for all layers"),
+        ({"rope_scaling": "llama3"}, "invalid rope_scaling"),
+        ({"partial_rotary_factor": 0.5}, "uses partial_rotary_factor"),
+        ({"rope_theta": 0}, "invalid rope_theta: 0"),
+    ],
+)
+def test_rope_value_that_would_be_ignored_is_rejected(rope, message):
+    with pytest.raises(ValueError, match=message):
+        hf_model.sizes_from_hf_config(WITHOUT_ROPE | rope)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [('{"a": 1,\n"b": 2,}', "line 2"), ('{"rope_scaling": {}, "rope_scaling": null}', "rope_scaling occurs twice")],
+)
+def test_mistake_in_an_edited_config_is_named(tmp_path, content, message):
+    (tmp_path / "config.json").write_text(content)
+    with pytest.raises(ValueError, match=f"{message}.*correct it"):
+        hf_model.read_config(tmp_path)
 
 
 def test_missing_or_truncated_hf_weight_files_are_rejected(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from launcher.checkpoints import hf_model
 from launcher.config.settings import Settings
-from launcher.preflight.summary import describe_model
+from launcher.preflight.summary import describe_adopted_sizes, describe_model
 from tests.support import resumes
 from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
 from tests.support.resumes import submit
@@ -45,6 +45,13 @@ def test_sizes_that_the_user_set_are_kept():
     Path("c.toml").write_text(resumes.CONFIG)
     sizes = submit("--model.sizes.rope_theta=7", "--model.sizes.no_tied_embeddings", weights="model").config.model.sizes
     assert asdict(sizes) == {**SIZES, "dim": 32, "n_layers": 2, "rope_theta": 7, "tied_embeddings": False}
+
+
+def test_plan_shows_the_adopted_sizes():
+    run = submit(weights="model")
+    (line,) = describe_adopted_sizes(run.config)
+    assert "norm_eps 1e-05, rope_theta 500000, rope_factor 32, rope_low_freq_factor 1, " in line
+    assert not list(describe_adopted_sizes(submit(weights=run.save(10)).config))
 
 
 def test_separate_output_layer_is_not_tied(monkeypatch):
