@@ -149,7 +149,7 @@ def test_export_of_the_example_needs_as_llama_even_after_an_edit(workspace: Work
     module.write_text(module.read_text().replace("def forward(", "def unused("))
 
     output = workspace.sh("bash", "-c", "python -m launcher export 2>&1; echo exit code $?", timeout=200)
-    assert re.search(r"its own forward pass .*--as-llama.*exit code 2", output, re.DOTALL)
+    assert re.search(r"has custom code .*--as-llama.*exit code 2", output, re.DOTALL)
     assert [file.name for file in folder.glob("config*")] == ["config.llama.json"]
     assert (folder / "model.safetensors").is_file()
     workspace.launcher("export", "--as-llama", timeout=200)

@@ -23,8 +23,7 @@ def can_defer_all_reduce(model: ReplicaModel, num_groups: int) -> bool:
     if needs_fixed_order or not model.dims.dp_replicate_enabled or model.controls_all_reduce:
         return False
     # FSDP's sum is wrong if a weight gets a gradient in only some micro-batches, as it may in a user's forward pass.
-    custom_code = [name for name in find_custom_code(model.module) if not name.startswith("torchao.")]
-    (has_custom_code,) = max_over_ranks(bool(custom_code))
+    (has_custom_code,) = max_over_ranks(bool(find_custom_code(model.module)))
     return not has_custom_code
 
 
