@@ -157,7 +157,8 @@ def _find_header_below(header: Header, lines: Sequence[str], field: str) -> int 
     other = parse_header(number, line, field)
     if other is None or len(other.names) == 1 or other.names == header.names or not other.fits(lines[number:]):
         return None
-    return number if _names_column_of_numbers(other, other.parse_filled(lines[number:])) else None
+    is_single_line = _starts_row(lines[: number + 1])
+    return number if is_single_line and _names_column_of_numbers(other, other.parse_filled(lines[number:])) else None
 
 
 def _names_column_of_numbers(header: Header, rows: Sequence[Sequence[str]]) -> bool:

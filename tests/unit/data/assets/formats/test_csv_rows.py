@@ -170,6 +170,7 @@ def test_error_names_both_readings(content, readings):
 
 def test_document_that_equals_the_field_is_read():
     assert read("text\ntext\nOne\ntext\nTwo\n") == ["text", "One", "text", "Two"]
+    assert read('type;text;id\ntext;"One\nmore";0\n') == ["One\nmore"]
 
 
 @pytest.fixture
