@@ -12,8 +12,8 @@ initialize = Transformer.__init__
 
 def initialize_with_hook(model, *arguments):
     initialize(model, *arguments)
-    if os.environ["RANK"] == "1":
-        model.norm.register_forward_hook(lambda *_: None)
+    model.norm.register_forward_hook(lambda *_: None)
 
 
-Transformer.__init__ = initialize_with_hook
+if os.environ["RANK"] == "1":  # The patch itself is custom code.
+    Transformer.__init__ = initialize_with_hook
