@@ -56,8 +56,10 @@ def stdlib_documents() -> list[str]:
     library = Path(sysconfig.get_path("stdlib"))
     source = ""
     for path in [*sorted(library.glob("*.py")), *sorted(library.glob("*/*.py"))]:
+        # The build's settings repeat long paths, which depend on where Python is installed.
+        is_source = not {"site-packages", "test"} & set(path.parts) and not path.name.startswith("_sysconfigdata")
         # Debian's sitecustomize.py links to a file in /etc, which a container may lack.
-        if not {"site-packages", "test"} & set(path.parts) and len(source) < CORPUS_CHARS and path.is_file():
+        if is_source and len(source) < CORPUS_CHARS and path.is_file():
             source += path.read_text(encoding="utf-8", errors="ignore")
 
     documents = [source[start : start + DOCUMENT_CHARS] for start in range(0, len(source), DOCUMENT_CHARS)]

@@ -57,14 +57,12 @@ def test_copy_of_fast_config_fits_its_batch_to_the_array_unless_overridden(tmp_p
     assert (plan.samples_per_step, plan.batch_schedule) == (samples, schedule)
 
 
-def test_fast_config_differs_from_the_default_only_in_speed_settings():
+def test_fast_config_differs_from_the_default_only_in_fitting_the_batch():
     default, fast = (
         tomllib.loads(Path(name).read_text())
         for name in (LLAMA_CONFIG, LLAMA_CONFIG.replace("8b.toml", "8b-fast.toml"))
     )
     default["job"]["description"] = fast["job"]["description"]
-    default["compile"]["enable"] = True
-    default["activation_checkpoint"]["mode"] = "none"
     default["training"]["fit_batch_to_groups"] = True
     assert fast == default
 
