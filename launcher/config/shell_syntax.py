@@ -48,7 +48,7 @@ def _expansion(match: re.Match[str], env: Mapping[str, str]) -> str:
         return match["escaped"]
     if syntax := match["unsupported"]:
         raise ValueError(
-            f"{syntax} is shell syntax that is supported only as $NAME, ${{NAME}} or ${{NAME:-literal}}; write the "
+            f"{syntax} is shell syntax, of which only $NAME, ${{NAME}} and ${{NAME:-literal}} are supported; write the "
             f"literal value, or export it under another name. For a literal {syntax[0]}, write \\{syntax[0]}"
         )
 

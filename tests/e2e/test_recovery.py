@@ -64,11 +64,12 @@ def live_run(cluster: Workspace, sandbox: Sandbox, folder: Path) -> Iterator[Liv
     (folder / "env").symlink_to(shell.env["TFT_ENV"])
     shutil.copy(shell.root / "configs" / "debug-cpu.toml", folder / "c.toml")
     shutil.copy(shell.root / "configs" / "clusters" / "sandbox.yaml", folder / "p.yaml")
+    literal_folder = re.sub("[$`]", r"\\\g<0>", str(folder))
     settings = {
-        "config": str(folder / "c.toml"),
-        "profile": str(folder / "p.yaml"),
-        "environment": str(folder / "env"),
-        "variables": {"NOTE": NOTE},
+        "config": f"{literal_folder}/c.toml",
+        "profile": f"{literal_folder}/p.yaml",
+        "environment": f"{literal_folder}/env",
+        "variables": {"NOTE": re.sub("[$`]", r"\\\g<0>", NOTE)},
     }
     (folder / "run.yaml").write_text(json.dumps(settings))
     (shell.root / "slurm" / "node-check.sh").write_text(NODE_CHECK)

@@ -6,10 +6,14 @@ import pytest
 import torch
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp import FSDPModule
-from torchtitan.models.llama3 import Transformer, TransformerModelArgs
-from torchtitan.protocols.train_spec import get_train_spec
 
 from launcher.train.models.custom_code import find_custom_code
+from launcher.train.runtime.import_patches import prepare_device
+
+prepare_device("cpu")  # torchtitan selects the device for all tests of this process when it is imported.
+
+from torchtitan.models.llama3 import Transformer, TransformerModelArgs  # noqa: E402
+from torchtitan.protocols.train_spec import get_train_spec  # noqa: E402
 
 
 def build(model_class=Transformer):

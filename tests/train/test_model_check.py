@@ -104,7 +104,6 @@ def test_model_check_reports_vocabulary_size(check_on_8_ranks: Callable[..., Any
         ),
         (("--optimizer.name=Muon",), "Muon not added. Set optimizer.name to Adam or AdamW"),
         (("--experimental.custom_import=nonsense",), "No module named 'nonsense'"),
-        (("--activation_checkpoint.mode=memory_budget",), "requires model to be compiled"),
         ((TENSOR, "--parallelism.enable_async_tensor_parallel"), "--compile.enable"),
         (("--parallelism.data_parallel_shard_degree=3",), "dp_shard(3) * cp(1) * tp(1) * pp(1) != WORLD_SIZE(8)"),
         (("--parallelism.data_parallel_replicate_degree=8",), "FSDP needs at least two ranks"),

@@ -103,7 +103,7 @@ def test_expert_parallelism_matches_single_rank(ranks: ReplicaGroup) -> None:
 @pytest.mark.filterwarnings("default")
 @pytest.mark.usefixtures("one_rank")
 def test_enable_symmetric_memory_enables_it_for_group_that_lacks_it_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise torch compiles the model as if `parallelism.enable_async_tensor_parallel` was off."""
+    """Otherwise torch 2.13 compiles the model as if `parallelism.enable_async_tensor_parallel` was off."""
     import torch.distributed as dist
     from torch.distributed import _symmetric_memory
 
@@ -112,9 +112,6 @@ def test_enable_symmetric_memory_enables_it_for_group_that_lacks_it_by_default(m
     monkeypatch.setattr(_symmetric_memory, "_group_name_to_store", {})
     group = dist.group.WORLD
     assert group is not None
-    assert not _symmetric_memory.is_symm_mem_enabled_for_group(group.group_name), (
-        "`enable_symmetric_memory` is no longer needed"
-    )
 
     enable_symmetric_memory(group)
-    assert _symmetric_memory.is_symm_mem_enabled_for_group(group.group_name)
+    assert group.group_name in _symmetric_memory._group_name_to_store, "torch 2.13 enables only these groups"

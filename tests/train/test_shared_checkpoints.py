@@ -102,7 +102,7 @@ def preview(mode, *args, resume="", replay="", config="", **options):
     line = CommandLine(options=options, args=args, config=config, recipe="", profile="")
     modes = {"dry_run": mode == "dry run", "explain": mode == "explain"}
     request = SubmitRequest(line=line, resume=resume, replay=replay, weights="", skip_steps=0, is_local=False, **modes)
-    assert run_submit_command(request, print) == 0
+    assert run_submit_command(request, line.to_settings(), print) == 0
 
 
 @pytest.mark.parametrize("mode", ["dry run", "explain"])

@@ -16,7 +16,7 @@ from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import ScheduleGPipe, ScheduleLoopedBFS, ScheduleZBVZeroBubble
 
 #: torch's names for the schedule actions that make up a forward pass.
-FORWARD_ACTIONS = ("F", "SEND_F", "RECV_F", "UNSHARD", "RESHARD")
+FORWARD_ACTIONS = ("F", "SEND_F", "WAIT_SEND_F", "RECV_F", "UNSHARD", "RESHARD")
 LossFn = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 

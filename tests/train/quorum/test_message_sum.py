@@ -109,7 +109,7 @@ def test_message_that_exceeds_the_socket_buffer_arrives_intact_after_its_sender_
 def vote_twice(rank: int) -> tuple[list[bool], list[int]]:
     results = [CommitVote().cast(agrees) for agrees in (True, rank != 2)]
     entries = pickle.loads(torch._C._distributed_c10d._dump_fr_trace())["entries"]
-    return results, [entry["collective_seq_id"] for entry in entries]
+    return results, [entry["collective_seq_id"] for entry in entries if not entry["is_p2p"]]  # as the launcher does
 
 
 def test_votes_have_the_same_flight_recorder_numbers_on_ranks_that_send_different_numbers_of_messages() -> None:
