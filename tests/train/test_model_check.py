@@ -58,7 +58,7 @@ def test_model_check_accepts_valid_configurations(check_on_8_ranks: Callable[...
 
 
 def test_model_check_estimates_throughput_for_h100_but_not_without_gpu(check_on_8_ranks: Callable[..., Any]) -> None:
-    assert 5000 < check_on_8_ranks()["speed"] < 7000, "expected the throughput of Llama 3.1 8B on an H100"
+    assert 9900 < check_on_8_ranks()["speed"] < 10_100, "expected the throughput of Llama 3.1 8B on an H100"
     assert check_on_8_ranks(gpu="")["speed"] == 0
 
 
@@ -67,7 +67,7 @@ def test_gpu_memory_estimate_is_close_to_published_h100_measurement(check_on_8_r
     """torchtitan's developers published 82.4 GiB for this configuration, excluding the memory of CUDA and NCCL."""
     from launcher.train.models.memory_estimate import GPU_LIBRARY_BYTES
 
-    published = ("--training.local_batch_size=2", "--training.global_batch_size=16")
+    published = ("--compile.no_enable", "--training.local_batch_size=2", "--training.global_batch_size=16")
     assert (check_on_8_ranks(*published)["gpu_memory"] - GPU_LIBRARY_BYTES) / 2**30 == pytest.approx(82.4, rel=0.03)
     assert (
         check_on_8_ranks("--activation_checkpoint.mode=full")["gpu_memory"]
@@ -104,7 +104,7 @@ def test_model_check_reports_vocabulary_size(check_on_8_ranks: Callable[..., Any
         ),
         (("--optimizer.name=Muon",), "Muon not added. Set optimizer.name to Adam or AdamW"),
         (("--experimental.custom_import=nonsense",), "No module named 'nonsense'"),
-        ((TENSOR, "--parallelism.enable_async_tensor_parallel"), "--compile.enable"),
+        ((TENSOR, "--parallelism.enable_async_tensor_parallel", "--compile.no_enable"), "--compile.enable"),
         (("--parallelism.data_parallel_shard_degree=3",), "dp_shard(3) * cp(1) * tp(1) * pp(1) != WORLD_SIZE(8)"),
         (("--parallelism.data_parallel_replicate_degree=8",), "FSDP needs at least two ranks"),
         (("--parallelism.tensor_parallel_degree=8",), "FSDP needs at least two ranks"),

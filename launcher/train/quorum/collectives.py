@@ -82,8 +82,9 @@ def sum_over_ranks(words: torch.Tensor) -> None:
     """Sum integers in host memory in place over this replica group's ranks."""
     group = dist.group.WORLD
     assert group is not None
-    gloo = group._get_backend(torch.device("cpu"))  # The group's own barrier would use NCCL on GPUs.
-    words.copy_(sum_words(words, group, lambda: gloo.barrier().wait()))  # type: ignore[attr-defined]
+    options = dist.BarrierOptions()
+    options.device = torch.device("cpu")  # By default, the barrier would use NCCL on GPUs.
+    words.copy_(sum_words(words, group, lambda: group.barrier(options).wait()))
 
 
 def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:
