@@ -65,11 +65,12 @@ def find_frozen_weights(_rank):
     model = build_model()
     samples = torch.randint(2, (1, 9), generator=torch.Generator().manual_seed(0))  # Only rank 0 has these embeddings.
     model.forward_backward(samples, 8)
-    healthy = find_weights_without_gradient(model.weights_that_need_gradients())
+    weights = model.weights_that_need_gradients()
+    healthy = find_weights_without_gradient(weights)
     model.optimizer.zero_grad()
     model.module.tok_embeddings.register_forward_hook(lambda _module, _inputs, output: output.detach())
     model.forward_backward(samples, 8)
-    return healthy, find_weights_without_gradient(model.weights_that_need_gradients())
+    return healthy, find_weights_without_gradient(weights)
 
 
 def test_all_ranks_name_a_weight_without_gradient_but_not_one_whose_gradient_is_on_another_rank():

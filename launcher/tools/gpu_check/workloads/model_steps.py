@@ -50,7 +50,7 @@ def measure_speed(flags: Sequence[str], ranks: int, micro_batches: int, *, is_re
     not, but they are comparable between configs with the same model and seed.
 
     Args:
-        is_reference: True to take torchtitan's own step, in which FSDP accumulates the gradients.
+        is_reference: True to gather the weights for each pass, as torchtitan does.
     """
     dist.init_process_group("fake", rank=0, world_size=ranks)
     config = titan.load_config(flags)
@@ -60,9 +60,7 @@ def measure_speed(flags: Sequence[str], ranks: int, micro_batches: int, *, is_re
         model = titan.TitanModel(config, 0, RankSettings.from_env())
         for unit in fsdp_modules(model.module):
             unit.set_custom_reduce_scatter(_SumOfAllShards())
-        sums = None
-        if not is_reference:
-            sums = GradientSum(model.parameters(), micro_batches, exchange=None, groups=2)  # type: ignore[arg-type]
+        sums = GradientSum(model.parameters(), micro_batches, exchange=None, groups=2)  # type: ignore[arg-type]
         samples = torch.randint(model.model_args.vocab_size, shape, generator=torch.Generator().manual_seed(0))
 
         _compute_gradients(model, sums, samples)  # This compiles the model.
@@ -85,24 +83,21 @@ def measure_speed(flags: Sequence[str], ranks: int, micro_batches: int, *, is_re
     )
 
 
-def _compute_gradients(model: titan.TitanModel, sums: GradientSum | None, samples: torch.Tensor) -> None:
-    if sums:
-        sums.start_step(plan_layout(len(samples), 1), 0)
+def _compute_gradients(model: titan.TitanModel, sums: GradientSum, samples: torch.Tensor) -> None:
+    sums.start_step(plan_layout(len(samples), 1), 0)
     with model.gathered_weights.keep():
         for index, micro_batch in enumerate(samples):
-            if sums:
-                sums.start_micro_batch(index)
+            sums.start_micro_batch(index)
             model.forward_backward(micro_batch, samples[..., 1:].numel())
-    if sums:
-        sums.finish()
-        sums.assign_gradients()
-        model.prepare_update(sums.buffers)
+    sums.finish()
+    sums.assign_gradients()
 
 
-def _time_step(model: titan.TitanModel, sums: GradientSum | None, samples: torch.Tensor) -> float:
+def _time_step(model: titan.TitanModel, sums: GradientSum, samples: torch.Tensor) -> float:
     _wait_for_device()
     start = time.perf_counter()
     _compute_gradients(model, sums, samples)
+    model.prepare_update(sums.buffers)
     norm = model.clip_gradients([model.local_squared_norm().item()])
     model.optimizer.step()
     model.release_prepared_update()
