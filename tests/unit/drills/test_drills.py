@@ -18,13 +18,13 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.common.events import read_events
+from launcher.drills import drills
+from launcher.drills.drills import DrillProgress
+from launcher.drills.faults import FAULTS, DrillTarget, adapt_to_plain_command
 from launcher.lighthouse.registry import Address, LighthouseDir, TakeoverTerms
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from launcher.slurm.slurm_records import Job
-from launcher.tools import drills
-from launcher.tools.drills import DrillProgress
-from launcher.tools.faults import FAULTS, DrillTarget, adapt_to_plain_command
 from launcher.tracking.state.run_state import RunState
 from launcher.tracking.watcher import Watcher
 from launcher.train.runtime.injected_faults import END_SLOWDOWNS
@@ -330,8 +330,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from launcher.cli import core_commands
 from launcher.common import system
-from launcher.tools import drills
-from launcher.tools.faults import FAULTS
+from launcher.drills import drills
+from launcher.drills.faults import FAULTS
 from tests.support.events import training_state
 
 def run_drill(name, run, replica, echo, **options):
