@@ -6,6 +6,6 @@
                          ├─► state (incidents) ─► snapshot
     Slurm ─────► events ─┘
 
-*Standalone logs* come from a torchft job that the kit did not start. They lack most events, so the state infers those
-(``RunState.from_standalone_logs``).
+*Standalone logs* come from a torchft job that the kit did not start. They lack most events, so
+`state/standalone_jobs.py` infers what it can, and `state/coverage.py` names what remains unknown.
 """

@@ -38,12 +38,12 @@ from launcher.tracking.logs.slurm_polling import events_from_status, list_checkp
 from launcher.tracking.logs.standalone_logs import StandaloneLogSource
 from launcher.tracking.replay_cache import Replay, claim_stale_cache, load_replay, save_replay
 from launcher.tracking.state.event_handlers import MonitorNotice, apply_event
-from launcher.tracking.state.event_handlers.standalone_jobs import begins_new_job, is_from_bystander, on_bystander
 from launcher.tracking.state.group_state import GroupState
 from launcher.tracking.state.late_groups import slowest_step_seconds, update_stalled_groups
 from launcher.tracking.state.requeues import should_requeue_task
 from launcher.tracking.state.run_state import RunState
 from launcher.tracking.state.snapshot import Snapshot
+from launcher.tracking.state.standalone_jobs import apply_standalone_event
 from launcher.tracking.status_poller import LOCAL_POLL_INTERVAL_SECONDS, POLL_INTERVAL_SECONDS, StatusPoller
 
 #: How long an event is buffered, because older events from other files may still arrive.
@@ -76,6 +76,14 @@ class _BufferedEvent(NamedTuple):
     event: Event
 
 
+ApplyEvent = Callable[[RunState, Event], tuple[RunState, list[MonitorNotice]] | None]
+"""Applies an event, and returns the current state with any notices, or None if the event belongs to another job."""
+
+
+def _apply_run_event(state: RunState, event: Event) -> tuple[RunState, list[MonitorNotice]]:
+    return state, apply_event(state, event)
+
+
 class Watcher:
     """Keeps the state of one run up to date from its logs and background Slurm queries."""
 
@@ -86,6 +94,7 @@ class Watcher:
         poller: StatusPoller | None = None,
         *,
         event_log: Path | None = None,
+        apply: ApplyEvent = _apply_run_event,
     ) -> None:
         """Prepare to apply the events from ``sources`` and ``poller`` to ``state``.
 
@@ -99,6 +108,7 @@ class Watcher:
         self._sources = sources
         self._poller = poller or StatusPoller()
         self._event_log = event_log
+        self._apply = apply
 
         self._reorder_buffer: list[_BufferedEvent] = []
         """A heap, with the oldest event first."""
@@ -166,7 +176,12 @@ class Watcher:
     @classmethod
     def for_log_files(cls, lighthouse_log: Path | None, replica_logs: Sequence[Path]) -> Watcher:
         """Create a watcher for the logs of any torchft job, given as files, directories or patterns."""
-        return cls(StandaloneLogSource(lighthouse_log, replica_logs), RunState(from_standalone_logs=True))
+        logs = StandaloneLogSource(lighthouse_log, replica_logs)
+        return cls(
+            logs,
+            RunState(from_standalone_logs=True),
+            apply=lambda state, event: apply_standalone_event(state, event, expects_new_groups=logs.expects_new_groups),
+        )
 
     def __enter__(self) -> Watcher:
         return self
@@ -297,36 +312,16 @@ class Watcher:
     def _apply_event(self, event: Event) -> list[MonitorNotice]:
         """Apply an event. A malformed event must not stop the monitor."""
         try:
-            if self._is_from_bystander(event):
-                on_bystander(self.state, event)
-                return []
-            notices = self._replace_earlier_job(event) if self.state.from_standalone_logs else []
-            notices += apply_event(self.state, event)
+            result = self._apply(self.state, event)
         except (TypeError, ValueError, KeyError) as error:  # Its fields do not match their declared types.
             log_absorbed(f"apply a {event.kind} event", error)
             return []
+        if result is None:
+            return []
+        self.state, notices = result
         self._poller.note_event(event)
         self.on_event(self.state, event)
         return notices
-
-    def _is_from_bystander(self, event: Event) -> bool:
-        """Return True if standalone logs show no place for the event's writer, in this job or in a next one."""
-        if not self.state.from_standalone_logs or not is_from_bystander(self.state, event):
-            return False
-        may_be_next_job = self.state.reached_last_step and self._sources.expects_new_groups
-        return not may_be_next_job
-
-    def _replace_earlier_job(self, event: Event) -> list[MonitorNotice]:
-        """Start with a new state if standalone logs continue with another job."""
-        earlier = self.state
-        if not begins_new_job(earlier, event):
-            return []
-        self.state = RunState(from_standalone_logs=True, reports=earlier.reports)
-        self.state.progress.logged_steps.count = earlier.progress.logged_steps.count  # W&B's sender continues there.
-        self.state.job_begun_at = event.t
-        self.state.quorum.lighthouse_starts = earlier.quorum.lighthouse_starts
-        outcome = "completed" if earlier.reached_last_step else "stopped"
-        return [MonitorNotice(event.t, f"a new job begins; the previous one {outcome} at {earlier.progress_label}")]
 
     # -- Current state -----------------------------------------------------------------------
 

@@ -83,7 +83,7 @@ def hung_members(state: RunState, now: float) -> dict[int, float]:
     # If one group died, another may be blocked in an all-reduce with it until that times out.
     may_be_in_collective = len(absent) > 1 or len(alive) < len(members)
     extra = state.manifest.collective_seconds if may_be_in_collective else 0.0
-    if state.from_standalone_logs:
+    if not state.coverage.has_launchers:
         extra = max(extra, UNREPORTED_SAVE_SECONDS)
 
     step_seconds = slowest_step_seconds(state)

@@ -13,6 +13,7 @@ from launcher.run.loss_trend import LossTrend
 from launcher.run.manifest import Manifest
 from launcher.tracking.state.avoided_nodes import NodeHistory
 from launcher.tracking.state.checkpoint_state import CheckpointState
+from launcher.tracking.state.coverage import RUN_COVERAGE, STANDALONE_COVERAGE, Coverage
 from launcher.tracking.state.goodput import GoodputLedger, IntervalContext, TimeSplit
 from launcher.tracking.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.tracking.state.incidents import MAX_EVIDENCE, Evidence, Incident
@@ -43,7 +44,7 @@ class RunState:
     """The final value of ``step``, or None if it is unknown."""
     manifest: Manifest = PLACEHOLDER_MANIFEST
     from_standalone_logs: bool = False
-    """Whether the events come from individual log files, in which case some logs may be missing."""
+    """Whether the events come from individual log files. This selects the coverage, wording, rules and advice."""
     job_begun_at: float = 0.0
     """When the job began, if standalone logs also contain an earlier one."""
 
@@ -100,6 +101,10 @@ class RunState:
     @property
     def size(self) -> int:
         return self.target_group_count or len(self.groups)
+
+    @property
+    def coverage(self) -> Coverage:
+        return STANDALONE_COVERAGE if self.from_standalone_logs else RUN_COVERAGE
 
     @property
     def wording(self) -> Wording:
@@ -218,7 +223,7 @@ class RunState:
             return True
         # Stock groups count their steps separately. One that is lost, or whose log was not given, never logs its end.
         may_still_log = any(group.reports_commits and group.state in IN_QUORUM for group in groups)
-        if self.from_standalone_logs and may_still_log:
+        if may_still_log and not self.coverage.has_launchers:
             return False
         return any(group.state is GroupState.DONE and not group.latest_attempt.has_left for group in groups)
 
@@ -248,7 +253,7 @@ class RunState:
 
     def reported_step(self, group: GroupStatus) -> int:
         """Return the step to show for a group. A group without its own log has the quorum's step."""
-        is_inferred = self.from_standalone_logs and not group.reports_commits
+        is_inferred = not (self.coverage.has_every_commit or group.reports_commits)
         trains_in_quorum = group.state is GroupState.TRAINING and group.replica in self.quorum.members
         if is_inferred and trains_in_quorum:
             return max(group.step, self.quorum.step)
@@ -292,7 +297,7 @@ class RunState:
             unknown.add("first_sign")
         if not incident.is_recovery_time_exact:
             unknown.add("recovered_at")
-        if not self.from_standalone_logs:
+        if self.coverage.has_every_commit:
             return unknown
 
         # A lighthouse log shows when the others started waiting for a group, but not when it failed.

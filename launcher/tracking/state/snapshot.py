@@ -158,7 +158,7 @@ class Snapshot:
         is_stalled = self.is_stalled
         has_ended = self.has_ended and not self.state.reached_last_step
         has_commits = any(group.commits for group in self.state.groups.values())
-        has_trained = has_commits and not self.state.from_standalone_logs
+        has_trained = has_commits and self.state.coverage.has_every_commit
         return {
             replica: stalls.reported_state(
                 group, is_run_stalled=is_stalled, has_run_ended=has_ended, has_run_trained=has_trained

@@ -35,7 +35,7 @@ def stall_timeout(state: RunState, groups: Sequence[GroupStatus]) -> float:
     minimum = STALL_TIMEOUT_SECONDS if has_trained and state.manifest.uses_torchft else HANG_TIMEOUT_SECONDS
     step_seconds = max((group.step_seconds for group in groups), default=0.0)
     timeout = STALL_TIMEOUT_STEPS * step_seconds
-    if state.from_standalone_logs:
+    if not state.coverage.has_manifest:
         step_seconds = step_seconds or _first_step_seconds(groups)
         limit = STANDALONE_TIMEOUT_STEPS * step_seconds + HANG_TIMEOUT_SECONDS
         timeout = min(STALL_TIMEOUT_STEPS * step_seconds, limit)
@@ -51,7 +51,7 @@ def _first_step_seconds(groups: Sequence[GroupStatus]) -> float:
 
 def shows_every_step(state: RunState, groups: Sequence[GroupStatus]) -> bool:
     """Return True if silence means that ``groups`` do not train. A lighthouse may be silent while all is well."""
-    has_commit_lines = not state.from_standalone_logs or any(group.reports_commits for group in groups)
+    has_commit_lines = state.coverage.has_every_commit or any(group.reports_commits for group in groups)
     return has_commit_lines or state.quorum.is_per_step or bool(state.progress.local_step_at)
 
 

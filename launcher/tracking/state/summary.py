@@ -41,7 +41,7 @@ def summarize(state: RunState, now: float, *, has_ended: bool = False) -> RunSum
     tokens = state.tokens - state.tokens_after(manifest.initial_step)
     gpu_hours = None
     gpu_hours_lost = None
-    are_ranks_known = not (state.from_standalone_logs or manifest.kind.has_own_environment)
+    are_ranks_known = state.coverage.has_manifest and not manifest.kind.has_own_environment
     if are_ranks_known:
         node_seconds = sum(group.node_seconds(end) for group in state.groups.values())
         gpu_hours = node_seconds * manifest.ranks_per_node / HOUR_SECONDS

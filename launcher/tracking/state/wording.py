@@ -18,6 +18,8 @@ class Wording:
     no_checkpoint: str = "checkpoint: none yet"
     recovered: str = "commits again"
     finished: str = "has trained to the last step"
+    log_age: str = ""
+    """The note above the status of an unfinished run that may have died since the latest event."""
 
 
 #: A user's code may save in a way that the kit does not detect.
@@ -38,4 +40,5 @@ STANDALONE_WORDING = Wording(
     title="",
     waiting_for_groups="waiting for the other replica groups",
     no_checkpoint="",
+    log_age="This is the status at the logs' latest event, {age} ago. To detect a job that has stopped, omit --once.",
 )

@@ -16,7 +16,6 @@ from launcher.tracking.state.event_handlers import (
     commits,
     quorum_changes,
     run_changes,
-    standalone_jobs,
     training,
 )
 from launcher.tracking.state.event_handlers.timeline_updates import update_timeline
@@ -25,9 +24,10 @@ from launcher.tracking.state.incidents import evidence_from_event
 from launcher.tracking.state.run_state import RunState
 
 Handler = Callable[..., str | None]
+Handlers = Mapping[type[Event], Handler]
 
 
-def _by_event_type(*handlers: Handler) -> Mapping[type[Event], Handler]:
+def by_event_type(*handlers: Handler) -> Handlers:
     """Index the handlers by the annotation of their ``event`` parameter."""
     by_type = {}
     for handler in handlers:
@@ -39,11 +39,10 @@ def _by_event_type(*handlers: Handler) -> Mapping[type[Event], Handler]:
 
 
 #: Each handler returns the text of a notice for the user, or None or an empty string if there is nothing to report.
-RUN_HANDLERS = _by_event_type(
+RUN_HANDLERS = by_event_type(
     # From the lighthouse:
     quorum_changes.on_membership,
     quorum_changes.on_waiting,
-    commits.on_quorum_steps,
     quorum_changes.on_lighthouse_start,
     # From user commands:
     run_changes.on_resize,
@@ -58,7 +57,7 @@ RUN_HANDLERS = _by_event_type(
     run_changes.on_finished,
 )
 #: These handlers also receive the status of the event's replica group.
-GROUP_HANDLERS = _by_event_type(
+GROUP_HANDLERS = by_event_type(
     # Attempt lifecycle:
     attempt_lifecycle.on_launch,
     attempt_lifecycle.on_slowdown,
@@ -99,13 +98,6 @@ GROUP_HANDLERS = _by_event_type(
     training.on_gpu_sample,
     training.on_xid,
 )
-#: The handlers for the text logs of a job without launchers.
-STANDALONE_HANDLERS = {
-    **GROUP_HANDLERS,
-    **_by_event_type(
-        standalone_jobs.on_start, standalone_jobs.on_crash, standalone_jobs.on_loss, standalone_jobs.on_logged_step
-    ),
-}
 
 
 class MonitorNotice(NamedTuple):
@@ -115,22 +107,24 @@ class MonitorNotice(NamedTuple):
     text: str
 
 
-def apply_event(state: RunState, event: Event) -> list[MonitorNotice]:
+def apply_event(
+    state: RunState, event: Event, run_handlers: Handlers = RUN_HANDLERS, group_handlers: Handlers = GROUP_HANDLERS
+) -> list[MonitorNotice]:
     """Apply one event, and return any notice."""
     state.first_event = min(event.t, state.first_event or event.t)
     state.last_event = max(event.t, state.last_event)
 
-    if handler := RUN_HANDLERS.get(type(event)):
+    if handler := run_handlers.get(type(event)):
         text = handler(state, event)
     elif event.replica is not None:
-        text = _apply_to_group(state, state.get_or_add_group(event.replica), event)
+        text = _apply_to_group(state, state.get_or_add_group(event.replica), event, group_handlers)
     else:
         text = None
     update_timeline(state, event)
     return [MonitorNotice(event.t, text)] if text else []
 
 
-def _apply_to_group(state: RunState, group: GroupStatus, event: Event) -> str | None:
+def _apply_to_group(state: RunState, group: GroupStatus, event: Event, handlers: Handlers) -> str | None:
     """Record an event's failure evidence, and call its handler."""
     is_new_attempt = (event.attempt or 0) > group.attempt
     if is_new_attempt and not isinstance(event, LaunchEvent):
@@ -143,10 +137,6 @@ def _apply_to_group(state: RunState, group: GroupStatus, event: Event) -> str | 
     if evidence := evidence_from_event(event):
         state.attribute_evidence(group, evidence, is_outdated=is_outdated)
 
-    handlers = GROUP_HANDLERS
-    if state.from_standalone_logs and not group.attempt:
-        handlers = STANDALONE_HANDLERS
-        is_outdated |= standalone_jobs.is_misleading(state, group, event)
     handler = handlers.get(type(event))
     if handler is None or (is_outdated and not isinstance(event, FencedEvent)):
         return None

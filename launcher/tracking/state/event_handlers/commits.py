@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.common.events.event_types import CommitEvent, NewestEvent, StepsEvent
+from launcher.common.events.event_types import CommitEvent
 from launcher.common.formatting import format_duration
 from launcher.tracking.state.grace_periods import set_group_grace
 from launcher.tracking.state.group_state import AttemptState, GroupState, GroupStatus
@@ -31,12 +31,9 @@ def on_commit(state: RunState, group: GroupStatus, event: CommitEvent) -> str | 
         return _record_superseded_commit(group, event, step)
 
     quorum_id = event.quorum_id or 0
-    # With standalone logs, the run's step may be inferred from the lighthouse, and so be ahead of this event.
-    if quorum_id > state.quorum.committed_id and not state.from_standalone_logs:
+    if quorum_id > state.quorum.committed_id:
         _record_first_commit_of_quorum(state, quorum_id, step)
-    messages = [_record_commit(state, group, event.t, step)]
-    messages += _infer_peer_commits(state, event.t, step)
-    return "; ".join(filter(None, messages))
+    return record_commit(state, group, event.t, step)
 
 
 def _record_superseded_commit(group: GroupStatus, event: CommitEvent, step: int) -> str | None:
@@ -79,43 +76,7 @@ def _record_first_commit_of_quorum(state: RunState, quorum_id: int, step: int) -
         state.step_before_rollback = max(state.step_before_rollback, latest)
 
 
-def _infer_peer_commits(state: RunState, t: float, step: int) -> list[str]:
-    """Credit a commit in standalone logs to the members that log no commits.
-
-    This assumes that the members of a quorum commit a step together, which holds unless one fails during that step.
-    """
-    if not state.from_standalone_logs or step < state.quorum.step:  # The step belongs to an earlier quorum.
-        return []
-    members = [state.get_or_add_group(replica) for replica in state.quorum.members]
-    silent = [group for group in members if not group.reports_commits and group.step <= step]
-    return [_record_commit(state, group, t, step) for group in silent]
-
-
-def on_quorum_steps(state: RunState, event: StepsEvent | NewestEvent) -> str:
-    """Infer commits in standalone logs from the steps that the lighthouse logged.
-
-    If a trainer requests a quorum at every step, each request means that it just committed the previous step. The
-    launcher's groups report their commits directly.
-    """
-    is_from_earlier_job = event.t < state.job_begun_at
-    if is_from_earlier_job or not (state.from_standalone_logs and event.just_committed):
-        return ""
-
-    messages = []
-    for replica, step in event.steps:
-        state.quorum.is_per_step |= step > state.quorum.step + 1
-        group = state.get_or_add_group(replica)
-        # A group that reports its commits may lag by one step, because its log line can arrive slightly later.
-        allowed_lag = 1 if group.reports_commits else 0
-        if step > group.step + allowed_lag:
-            if group.reports_commits:  # The group's log stopped, possibly long ago.
-                group.reports_commits = False
-                group.latest_attempt.last_commit = None
-            messages.append(_record_commit(state, group, event.t, step - 1))
-    return "; ".join(filter(None, messages))
-
-
-def _record_commit(state: RunState, group: GroupStatus, t: float, step: int) -> str:
+def record_commit(state: RunState, group: GroupStatus, t: float, step: int) -> str:
     """Record a commit, and return a notice of any recovery or rollback."""
     attempt = group.latest_attempt
     previous_commit = attempt.last_commit
@@ -184,7 +145,7 @@ def _advance_run(state: RunState, t: float, reached_step: int) -> None:
         state.repeated_error = ("", 0)
     state.progress.record_step(t, state.step)
     if state.goodput.is_next_step(reached_step):
-        if state.from_standalone_logs:  # These logs may contain no launch, and an idle lighthouse is none.
+        if not state.coverage.has_launchers:  # The start of an idle lighthouse is no launch.
             state.goodput.launched_at = min(state.goodput.launched_at, state.quorum.since or t, t)
         fraction = state.batch_schedule.mean_fraction(state.goodput.latest_step, reached_step)
         state.goodput.record_step(t, reached_step, state.interval_context, fraction)
@@ -248,7 +209,7 @@ def close_recovered_incidents(state: RunState, group: GroupStatus, t: float) -> 
     if incident is not None:
         returned_at = incident.rejoined_at
         if returned_at is None and not state.quorum.members:  # Lighthouse events are unavailable.
-            returned_at = incident.started_at or (incident.ended_at if state.from_standalone_logs else None)
+            returned_at = incident.started_at or (None if state.coverage.has_launchers else incident.ended_at)
         if returned_at is not None and t >= returned_at:
             messages.append(_record_recovery(state, group, incident, t))
     return "; ".join(messages)
@@ -257,9 +218,8 @@ def close_recovered_incidents(state: RunState, group: GroupStatus, t: float) -> 
 def _record_recovery(state: RunState, group: GroupStatus, incident: Incident, t: float) -> str:
     incident.recovered_at = t
     incident.recovered_at_step = group.step
-    # A standalone log may start late, after the group already committed other steps in this quorum.
-    may_lack_commits = state.from_standalone_logs and state.quorum.members and group.step > state.quorum.step + 1
-    incident.is_recovery_time_exact = not may_lack_commits
+    has_earlier_commits = bool(state.quorum.members) and group.step > state.quorum.step + 1
+    incident.is_recovery_time_exact = state.coverage.has_every_commit or not has_earlier_commits
     incident.comparisons_at_recovery = state.weights.compared
     group.latest_attempt.evidence = []
 

@@ -14,7 +14,6 @@ from launcher.common.events.event_types import (
     WaitingEvent,
 )
 from launcher.common.protocol.exit_causes import Cause
-from launcher.lighthouse.log_parser import parse_shortage
 from launcher.run.loss_trend import LossTrend
 from launcher.run.run_kind import RunKind
 from launcher.tracking.state.grace_periods import set_group_grace
@@ -33,8 +32,7 @@ def on_membership(state: RunState, event: MembershipEvent) -> str:
     state.quorum.waiting = QuorumWait()
     state.quorum.settle_participation(event.t, state.size)
     steps = _update_members(state, event)
-    if state.from_standalone_logs:
-        _record_member_hosts(state, event)
+    _record_member_hosts(state, event)
     highest_step = max(steps.values(), default=0)
 
     if not previous_members:
@@ -76,7 +74,7 @@ def _may_sum_losses(state: RunState) -> bool:
 
     Works around: the program of torchtitan 0.2.2 logs the sum of the groups' losses instead of their mean.
     """
-    return state.from_standalone_logs or state.manifest.kind is RunKind.TORCHFT_COMMAND
+    return not state.coverage.has_manifest or state.manifest.kind is RunKind.TORCHFT_COMMAND
 
 
 def _update_members(state: RunState, event: MembershipEvent) -> dict[int, int]:
@@ -99,7 +97,7 @@ def _update_members(state: RunState, event: MembershipEvent) -> dict[int, int]:
 
 
 def _record_member_hosts(state: RunState, event: MembershipEvent) -> None:
-    """Infer the nodes of members that logged no launch."""
+    """Take the nodes of members that logged no launch from the event, if it has them."""
     for replica, host in event.hosts:
         attempt = state.get_or_add_group(replica).latest_attempt
         if not attempt.launched_at:
@@ -266,20 +264,7 @@ def on_group_quorum(state: RunState, group: GroupStatus, event: QuorumEvent) -> 
 
 def on_waiting(state: RunState, event: WaitingEvent) -> None:
     """Record which groups are waiting for the next quorum."""
-    waiting = QuorumWait.from_event(event)
-    state.quorum.waiting = waiting
-    shortage = parse_shortage(waiting.status) if state.from_standalone_logs else None
-    if shortage is None:
-        return
-    # No new quorum will report who is missing.
-    for replica in state.quorum.members:
-        group = state.get_or_add_group(replica)
-        if group.state not in IN_QUORUM:
-            continue
-        if replica in waiting.requested:
-            group.set_state(GroupState.WAITING, waiting.since or event.t)
-        elif shortage.alive == shortage.waiting:
-            group.set_state(GroupState.LOST, event.t)
+    state.quorum.waiting = QuorumWait.from_event(event)
 
 
 def on_lighthouse_start(state: RunState, event: ListeningEvent) -> str | None:

@@ -1,6 +1,7 @@
-"""Infer from the text logs of a job without launchers what those would report: starts, crashes and a new job.
+"""Apply the events of standalone logs, and infer what the kit's own processes would have recorded.
 
-The events of such logs have the field ``replica_id``, which is empty until their writer has joined a quorum.
+That covers starts, crashes, the commits of groups without a log, and the beginning of a new job. The events of text
+logs have the field ``replica_id``, which is empty until their writer has joined a quorum.
 """
 
 from __future__ import annotations
@@ -15,12 +16,24 @@ from launcher.common.events.event_types import (
     GroupEvent,
     MembershipEvent,
     MetricsEvent,
+    NewestEvent,
     ProgressEvent,
     RankFailedEvent,
     StartEvent,
+    StepsEvent,
     ValidationEvent,
+    WaitingEvent,
 )
-from launcher.tracking.state.event_handlers.commits import close_recovered_incidents
+from launcher.lighthouse.log_parser import parse_shortage
+from launcher.tracking.state.event_handlers import (
+    GROUP_HANDLERS,
+    RUN_HANDLERS,
+    MonitorNotice,
+    apply_event,
+    by_event_type,
+    commits,
+    quorum_changes,
+)
 from launcher.tracking.state.event_handlers.training import on_local_step, on_metrics
 from launcher.tracking.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.tracking.state.incidents import evidence_from_event
@@ -33,7 +46,38 @@ RANK_START_SPREAD_SECONDS = 5.0
 EXIT_TIME_RESOLUTION_SECONDS = 1.0
 
 
-def begins_new_job(state: RunState, event: Event) -> bool:
+def apply_standalone_event(
+    state: RunState, event: Event, *, expects_new_groups: bool
+) -> tuple[RunState, list[MonitorNotice]] | None:
+    """Apply an event to the state of its job, which may be a new job, or return None if no job includes its writer.
+
+    Args:
+        expects_new_groups: Whether the lighthouse log shows that groups are about to join.
+    """
+    may_be_next_job = state.reached_last_step and expects_new_groups
+    if _is_from_bystander(state, event) and not may_be_next_job:
+        _on_bystander(state, event)
+        return None
+
+    notices = []
+    if _begins_new_job(state, event):
+        outcome = "completed" if state.reached_last_step else "stopped"
+        notices = [MonitorNotice(event.t, f"a new job begins; the previous one {outcome} at {state.progress_label}")]
+        state = _state_of_next_job(state, event.t)
+    return state, notices + apply_event(state, event, _RUN_HANDLERS, _GROUP_HANDLERS)
+
+
+# -- Other jobs in the same logs -------------------------------------------------------------
+
+
+def _state_of_next_job(earlier: RunState, t: float) -> RunState:
+    state = RunState(from_standalone_logs=True, job_begun_at=t, reports=earlier.reports)
+    state.progress.logged_steps.count = earlier.progress.logged_steps.count  # W&B's sender continues there.
+    state.quorum.lighthouse_starts = earlier.quorum.lighthouse_starts
+    return state
+
+
+def _begins_new_job(state: RunState, event: Event) -> bool:
     """Return True if new groups follow a completed job, or begin at step 0 after the job has stopped."""
     if isinstance(event, MembershipEvent):
         known_ids = {replica_id for group in state.groups.values() for replica_id in group.member_ids}
@@ -52,7 +96,7 @@ def begins_new_job(state: RunState, event: Event) -> bool:
     return (is_at_step_zero and has_stopped) or state.reached_last_step
 
 
-def is_from_bystander(state: RunState, event: Event) -> bool:
+def _is_from_bystander(state: RunState, event: Event) -> bool:
     """Return True if the event's writer has no replica ID, and the job has finished or is not missing that group."""
     lacks_id = isinstance(event, GroupEvent) and event.replica_id == ""
     if event.replica is None or not lacks_id or not state.quorum.has_events:
@@ -65,7 +109,7 @@ def is_from_bystander(state: RunState, event: Event) -> bool:
     return state.reached_last_step or (_is_quorum_training(state, event.t) and not is_missing)
 
 
-def on_bystander(state: RunState, event: Event) -> None:
+def _on_bystander(state: RunState, event: Event) -> None:
     """Keep a bystander's start and errors, which explain the loss if a later quorum lacks its group."""
     group = state.groups.get(event.replica or 0)
     if group is None or group.state not in IN_QUORUM:
@@ -76,7 +120,7 @@ def on_bystander(state: RunState, event: Event) -> None:
         state.attribute_evidence(group, evidence, is_outdated=False)
 
 
-def is_misleading(state: RunState, group: GroupStatus, event: Event) -> bool:
+def _is_misleading(state: RunState, group: GroupStatus, event: Event) -> bool:
     """Return True for a crash or a loss that would be mistaken for one of the training quorum.
 
     A restarted LocalSGD or DiLoCo group trains from scratch until its first sync, and another job may be starting.
@@ -105,7 +149,85 @@ def _is_quorum_training(state: RunState, t: float) -> bool:
     return is_quorum_alive and not is_stalled(state, t)
 
 
-def on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | None:
+# -- Commits and waits -----------------------------------------------------------------------
+
+
+def _on_commit(state: RunState, group: GroupStatus, event: CommitEvent) -> str:
+    """Record a commit, and credit it to the members that log no commits.
+
+    This assumes that the members of a quorum commit a step together, which holds unless one fails during that step.
+    """
+    # The run's step may come from the lighthouse and be ahead of this event, so a quorum's first commit is no rollback.
+    state.quorum.committed_id = max(state.quorum.committed_id, event.quorum_id or 0)
+    earlier_commits = group.commits
+    messages = [commits.on_commit(state, group, event)]
+
+    step = int(event.step)
+    is_commit_of_quorum = group.commits > earlier_commits and step >= state.quorum.step
+    if is_commit_of_quorum:
+        members = [state.get_or_add_group(replica) for replica in state.quorum.members]
+        silent = [member for member in members if not member.reports_commits and member.step <= step]
+        messages += [commits.record_commit(state, member, event.t, step) for member in silent]
+    return "; ".join(filter(None, messages))
+
+
+def _on_quorum_steps(state: RunState, event: StepsEvent | NewestEvent) -> str:
+    """Infer commits from the steps that the lighthouse logged.
+
+    If a trainer requests a quorum at every step, each request means that it just committed the previous step.
+    """
+    is_from_earlier_job = event.t < state.job_begun_at
+    if is_from_earlier_job or not event.just_committed:
+        return ""
+
+    messages = []
+    for replica, step in event.steps:
+        state.quorum.is_per_step |= step > state.quorum.step + 1
+        group = state.get_or_add_group(replica)
+        # A group that reports its commits may lag by one step, because its log line can arrive slightly later.
+        allowed_lag = 1 if group.reports_commits else 0
+        if step > group.step + allowed_lag:
+            if group.reports_commits:  # The group's log stopped, possibly long ago.
+                group.reports_commits = False
+                group.latest_attempt.last_commit = None
+            messages.append(commits.record_commit(state, group, event.t, step - 1))
+    return "; ".join(filter(None, messages))
+
+
+def _on_waiting(state: RunState, event: WaitingEvent) -> None:
+    """Record a wait. If too few groups are left for a quorum, no new quorum will report which ones are missing."""
+    quorum_changes.on_waiting(state, event)
+    waiting = state.quorum.waiting
+    shortage = parse_shortage(waiting.status)
+    if shortage is None:
+        return
+    for replica in state.quorum.members:
+        group = state.get_or_add_group(replica)
+        if group.state not in IN_QUORUM:
+            continue
+        if replica in waiting.requested:
+            group.set_state(GroupState.WAITING, waiting.since or event.t)
+        elif shortage.alive == shortage.waiting:
+            group.set_state(GroupState.LOST, event.t)
+
+
+# -- The text logs of a group without a launcher ---------------------------------------------
+
+
+def _on_log_line(
+    state: RunState,
+    group: GroupStatus,
+    event: StartEvent | ExceptionEvent | RankFailedEvent | MetricsEvent | ProgressEvent | ValidationEvent,
+) -> str | None:
+    """Handle an event that has another meaning if it comes from a text log, and not from the kit's event files."""
+    has_launcher = group.attempt > 0
+    if not has_launcher and _is_misleading(state, group, event):
+        return None
+    handler = (GROUP_HANDLERS if has_launcher else _TEXT_HANDLERS).get(type(event))
+    return handler(state, group, event) if handler else None
+
+
+def _on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | None:
     """Record that a manager of the group started, which implies the loss of any earlier one."""
     group.latest_attempt.ready_at = event.t
     is_late = event.t < group.since + RANK_START_SPREAD_SECONDS
@@ -123,7 +245,7 @@ def on_start(state: RunState, group: GroupStatus, event: StartEvent) -> str | No
     return f"{group.name} started"
 
 
-def on_crash(state: RunState, group: GroupStatus, event: ExceptionEvent | RankFailedEvent) -> str | None:
+def _on_crash(state: RunState, group: GroupStatus, event: ExceptionEvent | RankFailedEvent) -> str | None:
     """Mark the group LOST. A process that has joined a quorum also logs exceptions that it survives."""
     may_survive = isinstance(event, ExceptionEvent) and bool(event.replica_id or group.state in IN_QUORUM)
     exited_at = event.t + EXIT_TIME_RESOLUTION_SECONDS
@@ -140,7 +262,7 @@ def on_crash(state: RunState, group: GroupStatus, event: ExceptionEvent | RankFa
     return f"{group.name} exited: {incident.why}"
 
 
-def on_loss(state: RunState, group: GroupStatus, event: MetricsEvent) -> str | None:
+def _on_loss(state: RunState, group: GroupStatus, event: MetricsEvent) -> str | None:
     """Record a loss even if another group has logged its step, because stock groups count steps separately."""
     notice = on_metrics(state, group, event)
     if event.loss is not None:
@@ -148,7 +270,7 @@ def on_loss(state: RunState, group: GroupStatus, event: MetricsEvent) -> str | N
     return notice
 
 
-def on_logged_step(state: RunState, group: GroupStatus, event: ProgressEvent) -> str | None:
+def _on_logged_step(state: RunState, group: GroupStatus, event: ProgressEvent) -> str | None:
     """Record a step that no commit shows.
 
     Each logged loss counts as one local step, so that the timeouts allow for the interval between two of them.
@@ -162,4 +284,9 @@ def on_logged_step(state: RunState, group: GroupStatus, event: ProgressEvent) ->
     if group.state in IN_QUORUM:
         return None
     group.set_state(GroupState.TRAINING, event.t)
-    return close_recovered_incidents(state, group, event.t)
+    return commits.close_recovered_incidents(state, group, event.t)
+
+
+_RUN_HANDLERS = {**RUN_HANDLERS, **by_event_type(_on_quorum_steps, _on_waiting)}
+_GROUP_HANDLERS = {**GROUP_HANDLERS, **by_event_type(_on_commit, _on_log_line)}
+_TEXT_HANDLERS = {**GROUP_HANDLERS, **by_event_type(_on_start, _on_crash, _on_loss, _on_logged_step)}
