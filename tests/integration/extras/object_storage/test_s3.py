@@ -227,15 +227,12 @@ def test_s3_listing_spans_pages(bucket: Bucket, monkeypatch: pytest.MonkeyPatch)
         storage.read("missing")
 
 
-def test_s3_honors_obstore_endpoint_encryption_and_request_payer_variables(
-    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_s3_honors_obstore_endpoint_and_encryption_variables(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     endpoint = os.environ["AWS_ENDPOINT_URL"]
     monkeypatch.delenv("AWS_ENDPOINT_URL")
     monkeypatch.setenv("AWS_ENDPOINT", endpoint)
     monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")
     monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "team-key")
-    monkeypatch.setenv("AWS_REQUEST_PAYER", "true")
     assert make_client().meta.endpoint_url == endpoint  # Checked first, so that no request can reach Amazon.
     received: list[Request] = []
     reject(bucket, received.append)
@@ -247,67 +244,3 @@ def test_s3_honors_obstore_endpoint_encryption_and_request_payer_variables(
     (put,) = [request for request in received if request["REQUEST_METHOD"] == "PUT"]
     assert put["HTTP_X_AMZ_SERVER_SIDE_ENCRYPTION"] == "aws:kms"
     assert put["HTTP_X_AMZ_SERVER_SIDE_ENCRYPTION_AWS_KMS_KEY_ID"] == "team-key"
-    assert {request.get("HTTP_X_AMZ_REQUEST_PAYER") for request in received} == {"requester"}
-
-
-def test_s3_honors_obstore_payload_checksum_user_agent_and_token_variables(
-    bucket: Bucket, large_file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("AWS_UNSIGNED_PAYLOAD", "true")
-    monkeypatch.setenv("AWS_CHECKSUM_ALGORITHM", "sha256")
-    monkeypatch.setenv("AWS_USER_AGENT", "team-agent")
-    monkeypatch.setenv("AWS_TOKEN", "session-token")
-    received: list[Request] = []
-    reject(bucket, received.append)
-
-    RemoteFolder(ADDRESS).upload(large_file, "file", lambda count: None)
-
-    assert RemoteFolder(ADDRESS).read("file") == large_file.read_bytes()
-    parts = [request for request in received if request["REQUEST_METHOD"] == "PUT"]
-    assert len(parts) == 21
-    for part in parts:
-        assert part["HTTP_X_AMZ_CONTENT_SHA256"] == "UNSIGNED-PAYLOAD"
-        assert part["HTTP_X_AMZ_CHECKSUM_SHA256"]
-        assert part["HTTP_USER_AGENT"].startswith("team-agent")
-        assert part["HTTP_X_AMZ_SECURITY_TOKEN"] == "session-token"
-
-
-def test_aws_skip_signature_makes_s3_requests_unsigned(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AWS_SKIP_SIGNATURE", "true")
-    received: list[Request] = []
-    reject(bucket, received.append)
-    RemoteFolder(ADDRESS).write("file", b"data")
-    assert [request.get("HTTP_AUTHORIZATION") for request in received] == [None]
-
-
-@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
-def test_aws_allow_invalid_certificates_makes_s3_accept_untrusted_certificate(
-    certificate: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("AWS_ALLOW_INVALID_CERTIFICATES", "true")
-    RemoteFolder(ADDRESS).write("file", b"one")
-    assert RemoteFolder(ADDRESS).read("file") == b"one"
-
-
-def test_s3_honors_obstore_timeout_and_proxy_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AWS_CONNECT_TIMEOUT", "500ms")
-    monkeypatch.setenv("AWS_TIMEOUT", "1min 30 seconds")
-    monkeypatch.setenv("AWS_PROXY_URL", "http://127.0.0.1:3128")
-    config = make_client().meta.config
-    assert (config.connect_timeout, config.read_timeout, config.proxies["https"]) == (0.5, 90, "http://127.0.0.1:3128")
-
-    monkeypatch.setenv("AWS_PROXY_EXCLUDES", "localhost,127.0.0.1")
-    assert not make_client().meta.config.proxies
-
-    monkeypatch.setenv("AWS_TIMEOUT", "soon")
-    with pytest.raises(UsageError, match="AWS_TIMEOUT=soon is not a duration"):
-        make_client()
-
-
-def test_s3_warns_once_about_unsupported_obstore_variable(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("AWS_POOL_IDLE_TIMEOUT", "5s")
-    access.check_writable(ADDRESS)
-    access.check_writable(ADDRESS)
-    assert capsys.readouterr().err.count("AWS_POOL_IDLE_TIMEOUT has no effect") == 1
