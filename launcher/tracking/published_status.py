@@ -1,4 +1,4 @@
-"""The status that a guardian publishes for readers who cannot use its replay cache, or cannot see its jobs.
+"""The status that a guardian publishes for `list`, and for readers who cannot see its jobs.
 
 The file is disposable. A reader ignores it if it is stale or has other fields, and then reads the logs.
 """
@@ -13,6 +13,7 @@ from typing import NamedTuple
 from launcher.common.errors import KitError
 from launcher.common.files import exists_in_listing, read_json, write_atomic
 from launcher.common.logs import ignore_errors
+from launcher.common.old_formats import upgrade_published_status
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import is_guardian_running
 from launcher.slurm.slurm_records import Job
@@ -51,13 +52,10 @@ class PublishedStatus:
     """The result of `count_log_bytes` if the run has ended. The status stays current until that changes."""
     queried_at: float
     tasks: list[PublishedTask]
-    status: dict[str, object]
-    """The output of ``status --json``."""
-    screens: list[tuple[int, list[str]]]
-    """The output of ``status`` for several widths, narrowest first."""
     cells: list[str]
     """The columns of ``list`` that change during a run."""
-    exit_code: int
+    validation: dict[str, float]
+    """The latest loss on each validation set."""
 
     @property
     def is_final(self) -> bool:
@@ -74,9 +72,9 @@ class PublishedStatus:
 
 def read_published_status(run: RunDir) -> PublishedStatus | None:
     """Return the latest status, which may be stale."""
-    with ignore_errors(KitError, TypeError):
+    with ignore_errors(KitError, TypeError, KeyError):
         if exists_in_listing(run.published_status):
-            stored = PublishedStatus(**read_json(run.published_status) or {})
+            stored = PublishedStatus(**upgrade_published_status(read_json(run.published_status) or {}))
             return replace(stored, tasks=[PublishedTask(*values) for values in stored.tasks])
     return None
 

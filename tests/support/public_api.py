@@ -6,7 +6,6 @@ import inspect
 import json
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import typer.main
 
@@ -15,7 +14,6 @@ from launcher.cli import main as cli
 from launcher.config.setting_layers import OTHER_VARIABLES
 from launcher.config.settings import VARIABLES
 from launcher.monitor.diagnosis.findings import diagnose
-from launcher.monitor.display.quick_status import print_quick_status
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.tracking.state.snapshot import Snapshot
 from tests.support.events import add_event, state_after_crash
@@ -87,10 +85,7 @@ def list_status_keys():
     add_event(state, 113.0, "validation", 0, step=20, dataset="web", loss=2.0)
     add_event(state, 113.0, "checkpoint", 0, step=20, problem="")
     snapshot = Snapshot(state=state, now=5000.0)
-    published = SimpleNamespace(status=run_to_json(snapshot, diagnose(snapshot)), t=5000.0, exit_code=0)
-    printed = []
-    print_quick_status(published, echo=printed.append, as_json=True)
-    return set(list_keys(json.loads(printed[0])))
+    return set(list_keys(json.loads(json.dumps(run_to_json(snapshot, diagnose(snapshot))))))
 
 
 def list_keys(value, prefix=""):

@@ -37,7 +37,7 @@ class _Entry(NamedTuple):
 
 
 def render_incidents(
-    snapshot: Snapshot, width: int, shown_text: str, *, full_paths: bool, shortens_recovered: bool = False
+    snapshot: Snapshot, width: int, shown_text: str, *, shortens_recovered: bool = False
 ) -> list[list[Text]]:
     """Return the lines of each incident, most important last, without repeating an error in ``shown_text``."""
     rendered = []
@@ -50,7 +50,7 @@ def render_incidents(
             why = "the error above" if is_shown else entry.incident.cause.value
         lines = _render_entry(snapshot, entry, why, width)
         if entry.incident.log_path and not (is_brief or is_shown):
-            lines.append(_render_log_path(entry.incident.log_path, full_paths=full_paths))
+            lines.append(_render_log_path(entry.incident.log_path))
         rendered.append(lines)
     return rendered
 
@@ -90,9 +90,9 @@ def _render_entry(snapshot: Snapshot, entry: _Entry, why: str, width: int) -> li
     return lines
 
 
-def _render_log_path(path: str, *, full_paths: bool) -> Text:
+def _render_log_path(path: str) -> Text:
     """Render a path without wrapping it, so that it can be copied."""
-    shown = path if full_paths else min(path, os.path.relpath(path), key=len)
+    shown = min(path, os.path.relpath(path), key=len)
     return Text(f"  log: {sanitize_text(shown)}")
 
 

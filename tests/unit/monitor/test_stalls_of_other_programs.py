@@ -99,7 +99,7 @@ def test_slow_heal_counts_as_pause_of_other_groups(tmp_path: Path, heal_seconds:
     )
     (incident,) = watcher.state.incidents
     assert incident.others_paused_s == pytest.approx(21 - 5 + heal_seconds), "a normal step takes 5 s"
-    text = render_incidents(watcher.snapshot(), 200, "", full_paths=False)[0][-1].plain
+    text = render_incidents(watcher.snapshot(), 200, "")[0][-1].plain
     assert text.endswith("15 min 16 s, including 15 min 00 s while it healed" if heal_seconds else "paused 16.0 s")
 
 
