@@ -4,7 +4,7 @@ The code that saves a checkpoint, and the code that finds it again, depend on th
 
 | Trainer | Saved by | Found by |
 |---|---|---|
-| Built-in or torchtitan | `launcher/train/checkpoint.py` | `on_disk.py`, or `launcher/extras/object_storage/` |
+| Built-in | `launcher/train/checkpoint.py` | `on_disk.py`, or `launcher/extras/object_storage/` |
 | Custom command | The command | `launcher/extras/own_command/saves/saved_checkpoints.py` |
 | torchft script | The script | The script |
 

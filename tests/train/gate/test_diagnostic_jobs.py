@@ -59,7 +59,7 @@ from launcher.tools import probe
 
 probe.run_torch_probe_and_exit(resolve_settings(json.loads(sys.argv[1]), {}), [], "gloo")
 """
-OWN_PYTHON = {"script": "train.py", "python": sys.executable}
+OWN_PYTHON = {"script": "train.py", "command": "1", "python": sys.executable}
 
 
 def probe_two_nodes(folder, options):

@@ -1,11 +1,14 @@
 """Conversions of what earlier versions stored. ``tests/e2e/test_formats.py`` opens and resumes complete samples."""
 
+import json
 from dataclasses import replace
 
 import pytest
 
 from launcher.common import old_formats
 from launcher.common.protocol.exit_causes import Cause
+from launcher.config.run_record import RunRecord
+from launcher.config.settings import Settings
 from launcher.run.directory import Outputs
 from tests.support.runs import MANIFEST
 
@@ -72,3 +75,13 @@ def test_save_record_with_inode_numbers_still_identifies_its_files(tmp_path):
 
     assert list(files) == [str(saved)]
     assert files[str(saved)] in old_formats.other_file_identities(str(saved))
+
+
+def test_record_with_removed_settings_is_loaded(tmp_path):
+    run = Outputs(tmp_path).run_for_array(50)
+    RunRecord.of(Settings(keep_every=5)).save(run)
+    stored = json.loads(run.record.read_text())
+    stored["settings"] |= {"trainer": "kit", "alone": False}
+    run.record.write_text(json.dumps(stored))
+
+    assert RunRecord.load(run).settings.model_dump(exclude_unset=True) == {"keep_every": 5}

@@ -72,7 +72,6 @@ def test_settings_stay_under_their_released_manifest_keys() -> None:
         device="cuda", gpus_per_node=4, gpu_type="h100", partition="p", account="a", qos="q", time_limit="5"
     )
     released = {
-        "trainer": "kit",
         "compare_every": 256,
         "keep_every": 0,
         "after_checkpoint": "",

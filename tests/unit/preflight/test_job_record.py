@@ -36,7 +36,6 @@ def test_each_problem_gets_one_warning(fields, exported, expected, applies_to_co
     [
         ({"SLURM_GPUS_ON_NODE": "4", "TFT_RANKS_PER_NODE": "8"}, "Each rank requires one GPU"),
         ({"SLURM_JOB_NUM_NODES": "2", "TFT_CONTAINER": "a.sif"}, "unavailable in an Apptainer container"),
-        ({"TFT_PYTHON": "python3", "TFT_CONTAINER": "a.sif"}, "not in the image a.sif"),
     ],
 )
 def test_first_task_rejects_what_submit_rejects(tmp_path, variables, error):

@@ -16,20 +16,18 @@ BUILTIN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
 OPTIONS_BY_KIND = {
     BUILTIN: {"replicas": "2"},
     SCRIPT: {"replicas": "2", "script": "train.py"},
-    TORCHFT_COMMAND: {"replicas": "2", "script": "train.py", "python": "python3"},
-    PLAIN_COMMAND: {"script": "train.py", "python": "python3"},
+    TORCHFT_COMMAND: {"replicas": "2", "script": "train.py", "command": "1", "python": "python3"},
+    PLAIN_COMMAND: {"script": "train.py", "command": "1", "python": "python3"},
 }
 USER_CODE = {SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND}
 #: For each option that some kinds ignore: a value, and those kinds. This is deliberately not derived from the code.
 IGNORED_BY = {
     "script": ("train.py", {BUILTIN}),
-    "python": ("python3", {BUILTIN}),
     "resume_args": ("--resume", {BUILTIN, SCRIPT}),
     "hooks": ("off", {BUILTIN, SCRIPT}),
     "hang_after": ("60", {BUILTIN, SCRIPT, TORCHFT_COMMAND}),
     "spare_nodes": ("1", {BUILTIN, SCRIPT, TORCHFT_COMMAND}),
     "method": ("diloco", {PLAIN_COMMAND}),
-    "trainer": ("kit", USER_CODE),
     "sums": ("float8", USER_CODE),
     "batch_schedule": ("elastic", USER_CODE),
     "code": ("current", USER_CODE),
