@@ -1,27 +1,31 @@
-"""Remove likely secrets from text that is about to be logged."""
+"""Define what a secret is called, and remove likely secrets from text that is about to be logged.
+
+A false match costs nothing here, so the word may be anywhere in a label or in a variable's name. The hooks import this
+module, so it must run on Python 3.10.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Any
 
-#: Matches the names of the environment variables whose values are redacted, but not TOKENIZER_PATH or TOKENS_DIR.
-SECRET_NAME_PATTERN = re.compile(r"(?i)(secret|token(?!iz|is|s.)|passw(or)?d|credential|(_|api)key|webhook|jwt)")
+#: Matches the words that mark a secret, but no part of ``tokenizer_path``, ``tokens_dir`` or ``monkey``.
+SECRET_WORD_PATTERN = re.compile(
+    r"secret|token(?!iz|is|s\w)|passw(?:or)?d|credentials?|(?:^|[_-]|api|access|private|secret)key"
+    r"|webhook(?:[_-]?url)?|jwt",
+    re.IGNORECASE,
+)
+SECRET_NAME_PATTERN = re.compile(rf"(?i)(?:{SECRET_WORD_PATTERN.pattern})$")
+#: Matches the start of a URL and its password, which may contain an unescaped "@".
+URL_PASSWORD_PATTERN = re.compile(r"(://[^\s/:]*:)[^\s/]+(?=@)")
 #: Matches a variable that counts training tokens or names their files, such as ``MAX_TOKENS=1000000``.
 TRAINING_TOKENS_PATTERN = re.compile(r"(?i)\w*tokens=([\d_.e]+[kmbt]?|\.*/.*)")
 #: Shorter values are not redacted, because they would match ordinary text.
 MIN_SECRET_CHARS = 6
 #: Matches a value that its label marks as a secret, such as ``token=abc``.
-LABELLED_SECRET_PATTERN = re.compile(
-    r"(?i)((?:signature|credential|token|secret|password|api[_-]?key)[\w-]*[=:]\s*)[^\s&]+"
-)
-#: Matches the names of the config fields that contain a secret, but not ``tokenizer_path`` or ``max_tokens``.
-SECRET_FIELD_PATTERN = re.compile(
-    r"(?i)(secret|token|passw(or)?d|credentials?|(^|[_-]|api|access|private|secret)key|webhook([_-]?url)?|jwt)$"
-)
-#: Matches the start of a URL and its password, which may contain an unescaped "@".
-URL_PASSWORD_PATTERN = re.compile(r"(://[^\s/:]*:)[^\s/]+(?=@)")
+LABELLED_SECRET_PATTERN = re.compile(rf"(?i)((?:signature|{SECRET_WORD_PATTERN.pattern})[\w-]*[=:]\s*)[^\s&]+")
 
 
 def redact_secrets(text: str) -> str:
@@ -31,17 +35,11 @@ def redact_secrets(text: str) -> str:
 
 def redact_config(config: Mapping[str, object]) -> dict[str, object]:
     """Return a copy of a nested configuration without its likely secrets."""
-    return {name: _redact_field(str(name), value) for name, value in config.items()}
+    return dict(map_strings("", config, _redact_field))
 
 
-def _redact_field(name: str, value: object) -> object:
-    if isinstance(value, Mapping):
-        return redact_config(value)
-    if isinstance(value, list | tuple):
-        return [_redact_field(name, each) for each in value]
-    if not isinstance(value, str) or not value:
-        return value
-    if SECRET_FIELD_PATTERN.search(name):
+def _redact_field(name: str, value: str) -> str:
+    if value and SECRET_NAME_PATTERN.search(name):
         return "…"
     if "://" in value:  # Elsewhere, a label may be a dataset with its weight, as in ``tokens:0.7``.
         return redact_secrets(value)
@@ -50,7 +48,17 @@ def _redact_field(name: str, value: object) -> object:
 
 def _redact_variables(text: str) -> str:
     for name, value in os.environ.items():
-        is_secret = SECRET_NAME_PATTERN.search(name) and not TRAINING_TOKENS_PATTERN.fullmatch(f"{name}={value}")
-        if is_secret and len(value) >= MIN_SECRET_CHARS:
+        may_be_secret = SECRET_WORD_PATTERN.search(name) and len(value) >= MIN_SECRET_CHARS
+        if may_be_secret and not TRAINING_TOKENS_PATTERN.fullmatch(f"{name}={value}"):
             text = text.replace(value, "…")
     return text
+
+
+def map_strings(name: str, value: Any, convert: Callable[[str, str], str]) -> Any:
+    """Convert each string in a table or list. ``convert`` also receives the name of its field."""
+    if isinstance(value, Mapping):
+        return {key: map_strings(str(key), each, convert) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        items = [map_strings(name, each, convert) for each in value]
+        return items if isinstance(value, list) else tuple(items)
+    return convert(name, value) if isinstance(value, str) else value

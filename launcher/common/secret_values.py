@@ -1,8 +1,8 @@
 """Replace the secrets in flags, configs and text with placeholders, and put them back.
 
 ``<tft-secret.NAME>`` refers to an entry of the run's private record (`launcher/run/run_secrets.py`). `OMITTED` stands
-for a secret that cannot be restored. Whoever resumes a copy of the run must supply each secret again, so `is_secret` is
-stricter than the patterns of `launcher/common/redaction.py`, for which a false match costs nothing.
+for a secret that cannot be restored. Whoever resumes a copy of the run must supply each secret again, so `is_secret`
+accepts only some of the names that end in a word of `redaction.SECRET_WORD_PATTERN`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from launcher.common.redaction import SECRET_FIELD_PATTERN, URL_PASSWORD_PATTERN
+from launcher.common.redaction import SECRET_NAME_PATTERN, URL_PASSWORD_PATTERN, map_strings
 
 PLACEHOLDER_PREFIX = "<tft-secret"
 OMITTED = f"{PLACEHOLDER_PREFIX}>"
@@ -61,7 +61,7 @@ def is_secret_variable(name: str, value: str) -> bool:
 def has_secret_name(name: str, value: str) -> bool:
     """Return True if ``name`` may hold a credential. This is the rule for text that is only shown."""
     is_plain = PLAIN_VALUE_PATTERN.fullmatch(value) or PLACEHOLDER_PATTERN.fullmatch(value)
-    return not is_plain and bool(SECRET_FIELD_PATTERN.search(name.rpartition(".")[2]))
+    return not is_plain and bool(SECRET_NAME_PATTERN.search(name.rpartition(".")[2]))
 
 
 class SecretHider:
@@ -97,11 +97,11 @@ class SecretHider:
 
     def value(self, name: str, value: Any) -> Any:
         """Hide the secrets in a field's value, which may be a table or a list."""
-        return _map_strings(name, value, self._string)
+        return map_strings(name, value, self._string)
 
     def shown(self, value: Any) -> Any:
         """Hide the secrets in a value that is only displayed."""
-        return _map_strings("", self.value("", value), lambda name, text: text.replace(OMITTED, "…"))
+        return map_strings("", self.value("", value), lambda name, text: text.replace(OMITTED, "…"))
 
     def _string(self, name: str, text: str) -> str:
         return self.replace(name, text) if self._rule(name, text) else self.text(text)
@@ -171,16 +171,8 @@ def reveal(value: Any, secrets: Mapping[str, str]) -> Any:
     def restore(name: str, text: str) -> str:
         return PLACEHOLDER_PATTERN.sub(lambda placeholder: secrets.get(placeholder[1], OMITTED), text)
 
-    return _map_strings("", value, restore)
+    return map_strings("", value, restore)
 
 
 def has_placeholder(value: object) -> bool:
     return bool(PLACEHOLDER_PATTERN.search(str(value)))
-
-
-def _map_strings(name: str, value: Any, convert: Callable[[str, str], str]) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _map_strings(str(key), each, convert) for key, each in value.items()}
-    if isinstance(value, list | tuple):
-        return type(value)(_map_strings(name, each, convert) for each in value)
-    return convert(name, value) if isinstance(value, str) else value

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from launcher.common.redaction import redact_config
+import pytest
+
+from launcher.common.redaction import redact_config, redact_secrets
+from launcher.common.secret_values import is_secret
 
 
 def test_secret_fields_and_signed_urls_are_hidden() -> None:
@@ -34,3 +37,11 @@ def test_only_values_of_secret_variables_are_hidden(monkeypatch) -> None:
     for name, value in (kept | secrets).items():
         monkeypatch.setenv(name, value)
     assert redact_config({"values": [*kept.values(), *secrets.values()]}) == {"values": [*kept.values(), *"……………"]}
+
+
+@pytest.mark.parametrize("name", ["hf_token", "passwd", "jwt", "slack_webhook", "aws_credentials", "api_key"])
+def test_every_name_of_a_stored_secret_also_hides_a_label_and_a_variable(monkeypatch, name: str) -> None:
+    assert is_secret(name, "first-value")
+    assert redact_secrets(f"{name}_2: first-value") == f"{name}_2: …"
+    monkeypatch.setenv(f"{name.upper()}_2", "second-value")
+    assert redact_secrets("sent second-value") == "sent …"
