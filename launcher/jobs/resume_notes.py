@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import filecmp
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, HiddenJobsError, QueryError
@@ -23,7 +23,9 @@ from launcher.slurm.commands import Slurm
 from launcher.tracking.published_status import read_current_status
 
 
-def describe_kept_values(run: SavedRun, layers: Layers, new: Settings, restored: Sequence[str]) -> Iterator[str]:
+def describe_kept_values(
+    run: SavedRun, layers: Layers, ignored: Collection[str], new: Settings, restored: Sequence[str]
+) -> Iterator[str]:
     """Name the values of the profile, the run file and the environment that the resume does not apply."""
     presets = layers.presets
     kept = [
@@ -31,7 +33,7 @@ def describe_kept_values(run: SavedRun, layers: Layers, new: Settings, restored:
         for name, flag in flag_lists.flags_by_field(restored).items()
         if name not in flag_lists.flags_by_field(layers.user_flags)
     ]
-    for name in sorted(new.overridden):
+    for name in sorted(ignored):
         is_preset = name in presets.model_fields_set and layers.command_line.values.get(name) is None
         if is_preset and name != "config":
             value = "…" if name in COMMAND_FIELDS else shlex.quote(to_env_value(getattr(new, name)))
