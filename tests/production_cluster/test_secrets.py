@@ -204,6 +204,7 @@ def test_only_the_command_itself_shows_its_argument_unless_the_user_gives_it_to_
     assert (cluster.home / "seen").read_text() == f"{MARKER}-argument"
 
     (cluster.home / "seen").unlink()
+    cluster.run("launcher lighthouse up --detach")
     cluster.run(f"sbatch --wait --array=0 {SCRIPT_JOB} {command}", timeout=200)
     assert (cluster.home / "seen").read_text() == f"{MARKER}-argument"
     # Slurm 22.05 and 26.05 show the arguments of any job script, while 24.11 does not.
