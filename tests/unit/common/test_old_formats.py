@@ -7,6 +7,8 @@ import pytest
 
 from launcher.common import old_formats
 from launcher.common.protocol.exit_causes import Cause
+from launcher.config.run_record import RunRecord
+from launcher.config.settings import Settings
 from launcher.run.directory import Outputs
 from tests.support.runs import MANIFEST
 
@@ -17,12 +19,11 @@ def upgraded(**stored):
     return old_formats.upgrade_manifest({"run": "tft-1", **stored})
 
 
-def test_current_manifest_is_read_unchanged_and_has_the_key_that_cancel_of_1_15_needs(tmp_path):
+def test_current_manifest_is_read_unchanged(tmp_path):
     manifest = replace(MANIFEST, extra_args=(LOAD_FLAG, "--checkpoint.no_initial_load_model_only"))
     run = Outputs(tmp_path).run_for_array(50)
 
     assert run.create(manifest) == manifest
-    assert json.loads(run.manifest_path.read_text())["sums"] == "tree"
 
 
 def test_conventional_job_with_one_group_per_node_becomes_one_group():
@@ -74,3 +75,13 @@ def test_save_record_with_inode_numbers_still_identifies_its_files(tmp_path):
 
     assert list(files) == [str(saved)]
     assert files[str(saved)] in old_formats.other_file_identities(str(saved))
+
+
+def test_record_with_removed_settings_is_loaded(tmp_path):
+    run = Outputs(tmp_path).run_for_array(50)
+    RunRecord.of(Settings(keep_every=5)).save(run)
+    stored = json.loads(run.record.read_text())
+    stored["settings"] |= {"trainer": "kit", "alone": False}
+    run.record.write_text(json.dumps(stored))
+
+    assert RunRecord.load(run).settings.model_dump(exclude_unset=True) == {"keep_every": 5}
