@@ -51,7 +51,8 @@ def fit_to_initial_weights(settings: Settings, echo: Echo) -> Settings:
         return settings
     folder = Path(config.checkpoint.initial_load_path)
 
-    flags = _size_flags(settings, folder) if config.model.name == "llama3" and not is_resume(config) else []
+    model_type = hf_model.MODEL_TYPES.get(config.model.name)
+    flags = _size_flags(settings, folder, model_type) if model_type and not is_resume(config) else []
     if config.model.sizes.tied_embeddings and _has_untied_head(folder):
         echo(f"the output layer in {folder} differs from the embeddings, so tied_embeddings is turned off")
         flags.append("--model.sizes.no_tied_embeddings")
@@ -66,20 +67,25 @@ def module_flags(settings: Settings) -> list[str]:
     return list(defaults.default_flags(settings.flags, titan_config.load_toml(settings.config)))
 
 
-def _size_flags(settings: Settings, folder: Path) -> list[str]:
+def _size_flags(settings: Settings, folder: Path, model_type: str) -> list[str]:
     """Return flags for the sizes that the user has not set, so that the run need not read ``folder`` again."""
     explicit = {*flatten_fields(titan_config.load_toml(settings.config)), *flags_by_field(settings.flags)}
-    sizes = {name: value for name, value in _read_sizes(folder).items() if f"model.sizes.{name}" not in explicit}
-    is_tied = sizes.pop("tied_embeddings", False) and not _has_untied_head(folder)
+    saved = _read_sizes(folder, model_type)
+    sizes = {name: value for name, value in saved.items() if f"model.sizes.{name}" not in explicit}
+    tying = sizes.pop("tied_embeddings", None)
     flags = [f"--model.sizes.{name}={value}" for name, value in sizes.items() if value is not None]
-    return [*flags, "--model.sizes.tied_embeddings"] if is_tied else flags
+    if tying and not _has_untied_head(folder):
+        flags.append("--model.sizes.tied_embeddings")
+    elif tying is not None and model_type == "qwen3":  # Its small flavors are tied.
+        flags.append("--model.sizes.no_tied_embeddings")
+    return flags
 
 
-def _read_sizes(folder: Path) -> hf_model.Sizes:
+def _read_sizes(folder: Path, model_type: str) -> hf_model.Sizes:
     """Return the sizes in a model's ``config.json``, or those of the run that saved a checkpoint."""
     with contextlib.suppress(ValueError, KitError):  # Reported by the preflight checks.
         if hf_model.has_safetensors(folder):
-            return hf_model.sizes_from_hf_config(hf_model.read_config(folder))
+            return hf_model.sizes_from_hf_config(hf_model.read_config(folder), model_type)
         if run := find_saving_run(folder):
             return {each.name: run.value(f"model.sizes.{each.name}") for each in fields(ModelSizes)}
     return {}

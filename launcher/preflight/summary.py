@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import enum
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import NamedTuple
 
-from launcher.checkpoints.hf_model import HF_CONFIG_FILE, has_safetensors
+from launcher.checkpoints.hf_model import HF_CONFIG_FILE, MODEL_TYPES, has_safetensors
 from launcher.checkpoints.on_disk import STATE_BYTES_PER_PARAMETER
 from launcher.common.formatting import format_bytes
 from launcher.common.logs import ignore_errors
+from launcher.common.output import format_names
 from launcher.config.config_type import JobConfig
 from launcher.config.recipes import is_recipe_name
 from launcher.config.settings import Settings
@@ -52,12 +53,20 @@ def describe_model(config: JobConfig, settings: Settings, parameters: int) -> st
 
 
 def describe_adopted_sizes(config: JobConfig) -> Iterator[str]:
-    """Yield a line with the sizes of a Llama that starts from Hugging Face weights."""
+    """Yield a line with the sizes of a model that starts from Hugging Face weights."""
     folder = config.checkpoint.initial_load_path
-    if config.model.name == "llama3" and folder and has_safetensors(folder):
+    if config.model.name in MODEL_TYPES and folder and has_safetensors(folder):
         sizes = {name: value for name, value in asdict(config.model.sizes).items() if value is not None}
         listed = ", ".join(f"{name} {str(value).lower().removesuffix('.0')}" for name, value in sizes.items())
         yield f"from the weights' {HF_CONFIG_FILE}: {listed}"
+
+
+def describe_omitted_code(names: Sequence[str]) -> Iterator[str]:
+    if names:
+        yield (
+            f"an export cannot contain its custom code ({format_names(names)}), so it needs your own class or "
+            "--as-llama (docs/guides/extending.md#architecture)"
+        )
 
 
 def describe_resources(settings: Settings, method: str) -> str:

@@ -38,10 +38,16 @@ TORCHTITAN_SIZE_NAMES = {
     "rope_high_freq_factor": "high_freq_factor",
     "rope_original_length": "original_max_position_embeddings",
 }
+#: The keys of ``[model.sizes]`` that a Qwen3's arguments have under the same names.
+QWEN3_SIZE_NAMES = (
+    "dim", "hidden_dim", "n_layers", "n_heads", "n_kv_heads", "head_dim", "vocab_size", "norm_eps", "rope_theta"
+)  # fmt: skip
 
 
 def with_sizes(arguments: Any, sizes: Any) -> Any:
-    """Return a copy of ``arguments`` with ``[model.sizes]`` applied."""
+    """Return a copy of a Llama's ``arguments`` with ``[model.sizes]`` applied."""
+    if sizes.head_dim is not None:
+        raise ValueError("model.sizes: a Llama's head_dim is always dim / n_heads; remove head_dim")
     resized = copy.deepcopy(arguments)
     for name, titan_name in TORCHTITAN_SIZE_NAMES.items():
         value = getattr(sizes, name)
@@ -59,6 +65,24 @@ def with_sizes(arguments: Any, sizes: Any) -> Any:
     return resized
 
 
+def with_qwen3_sizes(arguments: Any, sizes: Any) -> Any:
+    """Return a copy of a dense Qwen3's ``arguments`` with ``[model.sizes]`` applied."""
+    resized = copy.deepcopy(arguments)
+    resized.enable_weight_tying = sizes.tied_embeddings
+    for name, value in vars(sizes).items():
+        if value is None or name == "tied_embeddings":
+            continue
+        if name not in QWEN3_SIZE_NAMES:
+            raise ValueError(f"model.sizes: torchtitan's Qwen3 has no RoPE scaling; remove {name}")
+        if value <= 0:
+            raise ValueError(f"model.sizes: {name} must be greater than 0, got {value}")
+        setattr(resized, name, value)
+    if resized.head_dim % 2:
+        raise ValueError(f"model.sizes: head_dim ({resized.head_dim}) must be even")
+    _check_head_groups(resized)
+    return resized
+
+
 def _check_sizes(arguments: Any) -> None:
     """Reject invalid sizes, which torchtitan would accept or report unclearly."""
     heads = arguments.n_heads
@@ -68,12 +92,22 @@ def _check_sizes(arguments: Any) -> None:
         raise ValueError(f"model.sizes: {small[0]} must be greater than 0, got {sizes[small[0]]}")
     if arguments.dim % (2 * heads):
         raise ValueError(f"model.sizes: dim ({arguments.dim}) must be a multiple of twice n_heads ({heads})")
+    _check_head_groups(arguments)
+
+
+def _check_head_groups(arguments: Any) -> None:
+    heads = arguments.n_heads
+    kv_heads = arguments.n_kv_heads or heads
     if heads % kv_heads:
         raise ValueError(f"model.sizes: n_heads ({heads}) must be a multiple of n_kv_heads ({kv_heads})")
 
 
-def model_sizes(arguments: Any, module: Any) -> Sizes:
+def model_sizes(arguments: Any, module: Any, model_type: str = "llama") -> Sizes:
     """Return the ``[model.sizes]`` of ``module``, which must contain layer 0."""
+    if model_type == "qwen3":
+        sizes = {name: getattr(arguments, name) for name in QWEN3_SIZE_NAMES}
+        kv_heads = arguments.n_kv_heads or arguments.n_heads
+        return {**sizes, "n_kv_heads": kv_heads, "tied_embeddings": arguments.enable_weight_tying}
     scaling = arguments.rope_scaling_args
     sizes = {
         name: getattr(scaling if hasattr(scaling, titan_name) else arguments, titan_name)
@@ -126,8 +160,8 @@ def load_hf_weights(
     Args:
         parameters: This rank's parameters, by name.
         adapter: torchtitan's state dict adapter, which converts Hugging Face names and layouts.
-        is_tied: True to pass the adapter a placeholder output weight with each layer. For tied embeddings, the adapter
-            of torchtitan 0.5 requires either the embeddings or the output weight in every call.
+        is_tied: True to pass the adapter a placeholder output weight with each layer. For tied embeddings, the adapters
+            of Qwen3 and of torchtitan 0.5 require either the embeddings or the output weight in every call.
     """
     remaining = dict(parameters)
     placeholder = torch.empty(0)

@@ -49,8 +49,8 @@ def test_hf_weights_with_different_sizes_are_rejected_with_differences(tmp_path:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"model_type": "mistral"}, "the model type is mistral, but only Llama is supported"),
-        ({"attention_bias": True}, "uses attention_bias, which torchtitan's Llama does not support"),
+        ({"model_type": "mistral"}, "the model type is mistral, but only Llama and dense Qwen3 are supported"),
+        ({"attention_bias": True}, "uses attention_bias, which torchtitan's model does not support"),
         ({"head_dim": 128}, "head_dim is 128, but torchtitan's Llama requires 64"),
         ({"rope_scaling": {"type": "linear", "factor": 2.0}}, "unsupported RoPE scaling linear"),
         ({"hidden_act": "gelu"}, "the activation is gelu"),

@@ -28,11 +28,25 @@ def convert_to_hf(config: JobConfig, checkpoint: Path) -> tuple[dict[str, torch.
     description = build_hf_config(recipe.model)
     with torch.device("meta"), set_default_dtype(TORCH_DTYPE_MAP[recipe.precision.dtype]):
         module = recipe.model.build()
-    if custom_code := [*find_custom_code(module), *find_omitted_settings(recipe.model)]:
+    if custom_code := _find_omitted_code(recipe.model, module):
         description[OMITTED_CODE_KEY] = custom_code
     weights = {name: torch.empty_like(tensor, device="cpu") for name, tensor in unique_weights(module).items()}
     checkpoints.load({f"model.{name}": tensor for name, tensor in weights.items()}, checkpoint)
     return move_to_hf_names(recipe.model, module, weights), description
+
+
+def check_export(model_config: Any) -> dict[str, object]:
+    """Return the fields of a `ModelCheckResult` that describe what an export of the model would lack."""
+    try:
+        build_hf_config(model_config)
+    except ValueError as error:
+        return {"export_problem": str(error)}
+    with torch.device("meta"):
+        return {"omitted_code": _find_omitted_code(model_config, model_config.build())}
+
+
+def _find_omitted_code(model_config: Any, module: nn.Module) -> list[str]:
+    return [*find_custom_code(module), *find_omitted_settings(model_config)]
 
 
 def move_to_hf_names(model_config: Any, module: nn.Module, weights: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -54,4 +54,5 @@ def check_model(flags: Sequence[str], settings: RankSettings, *, gpu: str) -> di
         "tensors": shapes,
         "speed": TYPICAL_MFU * peak_flops / model.flops_per_token if peak_flops else 0.0,
         "note": "\n".join(notes),
+        **hf_weights.check_export(config.recipe.model),
     }
