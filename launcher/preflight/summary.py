@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from launcher.checkpoints.hf_model import HF_CONFIG_FILE, MODEL_TYPES, has_safetensors
 from launcher.checkpoints.on_disk import STATE_BYTES_PER_PARAMETER
-from launcher.common.formatting import format_bytes
+from launcher.common.formatting import format_bytes, format_duration
 from launcher.common.logs import ignore_errors
 from launcher.common.output import format_names
 from launcher.config.config_type import JobConfig
 from launcher.config.recipes import is_recipe_name
+from launcher.config.save_interval import parse_save_interval
 from launcher.config.settings import Settings
 from launcher.run.directory import Outputs
 
@@ -84,7 +85,9 @@ def describe_checkpoints(config: JobConfig, settings: Settings, parameters: int)
     if not config.checkpoint.enable:
         return "off, so the weights will be lost when the run ends: add `--checkpoint.enable`"
     kept = config.checkpoint.keep_latest_k
-    text = f"every {config.checkpoint.interval:,} steps, keeping {f'the latest {kept}' if kept else 'all'}"
+    interval = parse_save_interval(config.checkpoint.interval)
+    period = f"{interval.steps:,} steps" if interval.steps else format_duration(interval.seconds)
+    text = f"every {period}, keeping {f'the latest {kept}' if kept else 'all'}"
     if kept and settings.keep_every:
         text += f" and one every {settings.keep_every:,} steps"
     if settings.storage:
@@ -117,9 +120,12 @@ def disk_space_warnings(config: JobConfig, settings: Settings, parameters: int, 
 
 def _peak_checkpoint_count(config: JobConfig, keep_every: int, initial_step: int) -> int:
     """Return the largest number of checkpoints on disk, which is reached during the final save."""
-    interval = max(1, config.checkpoint.interval)
-    earlier = range((initial_step // interval + 1) * interval, config.training.steps, interval)
     kept = config.checkpoint.keep_latest_k
+    interval = parse_save_interval(config.checkpoint.interval).steps
+    if not interval:  # The number of saves depends on the speed, so assume that there are enough to prune.
+        multiples = (config.training.steps - 1) // keep_every - initial_step // keep_every if keep_every else 0
+        return int(min(multiples + max(0, kept) + 1, config.training.steps - initial_step))
+    earlier = range((initial_step // interval + 1) * interval, config.training.steps, interval)
     if kept <= 0 or len(earlier) <= kept:
         return len(earlier) + 1
     permanent: int = earlier[-kept - 1] // keep_every - initial_step // keep_every if keep_every else 0
