@@ -22,11 +22,14 @@ from launcher.config.flag_lists import (
     flags_by_field,
     flatten_fields,
 )
+from launcher.data.batch_schedule import ELASTIC, FIXED, BatchSchedule
 from launcher.data.batches import step_batch_sizes
 from launcher.preflight.batch_size import is_resume
 from launcher.preflight.saved_run import find_resumed_or_replayed_run
 from launcher.run.training_plan import SEMI_SYNC
 
+#: The key in a manifest's ``recorded`` for the result of `counts_schedule`.
+COUNTED_SCHEDULE_KEY = "budget_counts_schedule"
 MULTIPLIERS = {"": 1, "K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
 BUDGET_PATTERN = re.compile(r"(?P<number>\d[\d_]*(\.\d+)?(E\+?\d\d?)?)(?P<unit>[KMBT]?)")
 
@@ -50,9 +53,11 @@ def budget_flags(config: JobConfig, method: str, ranks: int) -> list[str]:
         return []
     budget = parse_budget(config.training.tokens)
     try:
-        tokens_per_step = step_batch_sizes(config, ranks)[1] * config.training.seq_len
-    except (ValueError, ZeroDivisionError):  # A later check reports the batch size.
+        micro_batches, samples = step_batch_sizes(config, ranks)
+        schedule = BatchSchedule.parse(config.training.batch_schedule if counts_schedule(config) else FIXED, micro_batches)
+    except (ValueError, ZeroDivisionError):  # A later check reports the batch size or the schedule.
         return []
+    tokens_per_step = samples * config.training.seq_len
 
     step, trained = _resumed_progress(config, tokens_per_step)
     if trained >= budget:
@@ -61,11 +66,30 @@ def budget_flags(config: JobConfig, method: str, ranks: int) -> list[str]:
             f"{TOKENS_FIELD} ({budget:,}) is the total including those. For {budget:,} more tokens, add "
             f"`--{TOKENS_FIELD} {trained + budget}`"
         )
-    steps = step + _divide_rounding_up(budget - trained, tokens_per_step)
+    steps = schedule.end_step(step, _divide_rounding_up((budget - trained) * micro_batches, tokens_per_step))
     if method in SEMI_SYNC:  # These methods must end with a sync.
         interval = config.fault_tolerance.sync_steps
         steps = interval * _divide_rounding_up(steps, interval)
     return [f"--{STEPS_FIELD}={steps}", f"--{TOKENS_FIELD}={config.training.tokens}"]
+
+
+def counts_schedule(config: JobConfig) -> bool:
+    """Return True if the steps for the budget make up for the smaller steps of a listed batch schedule.
+
+    A replay, or a resume with the same budget and schedule, keeps the rule of its run. An elastic run's replay has a
+    list, for example, but must have as many steps as that run.
+    """
+    training = config.training
+    if training.tokens == "" or training.batch_schedule in (FIXED, ELASTIC):
+        return False
+    earlier = find_resumed_or_replayed_run(config)
+    if earlier is None:
+        return True
+    has_same_budget = str(earlier.value(TOKENS_FIELD)) == str(training.tokens)
+    has_same_schedule = earlier.manifest.batch_schedule == training.batch_schedule
+    if training.replayed_run or (has_same_budget and has_same_schedule):
+        return bool(earlier.manifest.recorded.get(COUNTED_SCHEDULE_KEY))
+    return True
 
 
 def parse_budget(value: object) -> int:

@@ -47,7 +47,7 @@ def describe_schedule(text: str, batch: Batch, groups: int, chosen_for: int) -> 
     """Describe the steps of a run whose schedule ``text`` is not fixed."""
     if text != ELASTIC:
         smallest = min(size for _, size in BatchSchedule.parse(text, batch.micro_batches).entries)
-        return f"the steps follow a recorded batch schedule, whose smallest step has {smallest} micro-batches"
+        return f"the steps follow a batch schedule, whose smallest step has {smallest} micro-batches"
     if groups == 1:
         return "the elastic batch schedule has no effect while the run has one replica group"
     usual = batch.elastic(groups, chosen_for)

@@ -14,9 +14,11 @@ from launcher.common.formatting import format_bytes, format_duration
 from launcher.common.logs import ignore_errors
 from launcher.common.output import format_names
 from launcher.config.config_type import JobConfig
+from launcher.config.flag_lists import flatten_fields
 from launcher.config.recipes import is_recipe_name
 from launcher.config.save_interval import parse_save_interval
 from launcher.config.settings import Settings
+from launcher.preflight.resuming.setting_changes import learning_rate
 from launcher.run.directory import Outputs
 
 
@@ -30,6 +32,8 @@ class Topic(enum.Enum):
     BATCH = "batch"
     LENGTH = "length"
     DATA = "data"
+    LEARNING_RATE = "learning rate"
+    VALIDATION = "validation"
     COMPILATION = "compilation"
     MEMORY = "memory"
     DURATION = "duration"
@@ -79,6 +83,35 @@ def describe_resources(settings: Settings, method: str) -> str:
         return f"one job with {size}, without replica groups"
     count = f"{groups} to {settings.up_to}" if settings.up_to else str(groups)
     return f"{count} replica {'group' if count == '1' else 'groups, each'} with {size}; method {method}"
+
+
+def describe_learning_rate(config: JobConfig, *, is_custom: bool) -> str:
+    """Describe the whole schedule. ``is_custom`` means that the train spec replaces torchtitan's."""
+    if is_recipe_name(config.model.name):
+        return "the recipe defines it"
+    optimizer, steps = config.optimizer, config.training.steps
+    decay = f"weight decay {optimizer.weight_decay:g}"
+    if is_custom:
+        return f"{optimizer.lr:.3g}, with the train spec's schedule; {decay}"
+    warmup = config.lr_scheduler.warmup_steps
+    peak = f"{optimizer.lr:.3g} after a warmup of {warmup:,} step{'s' * (warmup != 1)}" if warmup > 0 else f"{optimizer.lr:.3g}"
+    last_rate = learning_rate(flatten_fields(asdict(config)), steps) if steps else 0.0
+    return f"{peak}, and {last_rate:.3g} in the last step; {decay}"
+
+
+def describe_validation(config: JobConfig, max_samples: int) -> str:
+    """Describe the sets and the schedule. ``max_samples`` is the limit per set, or 0 if there is none."""
+    validation = config.validation
+    if not validation.enable:
+        return "off: add `--validation.enable --validation.dataset NAME` to measure the loss on held-out data"
+    names = validation.dataset_path or ", ".join(name.strip() for name in validation.dataset.split(","))
+    samples = f"up to {max_samples:,} samples" if max_samples else "all samples"
+    text = f"{names}, on {samples} of {validation.seq_len:,} tokens"
+    if config.training.steps == 0:
+        return text
+    has_initial_weights = config.checkpoint.initial_load_path and config.checkpoint.initial_load_model_only
+    first = "before the first step, " if has_initial_weights else ""
+    return f"{text}; {first}every {validation.freq:,} steps and after the last step"
 
 
 def describe_checkpoints(config: JobConfig, settings: Settings, parameters: int) -> str:

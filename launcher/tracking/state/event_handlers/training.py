@@ -270,6 +270,8 @@ def on_checkpoint_loaded(state: RunState, group: GroupStatus, event: LoadedEvent
             has_loaded_lost_steps = state.goodput.latest_step < rollback.step + rollback.repeated_steps <= step
             if has_loaded_lost_steps:
                 _undo_rollback(state, incident, rollback, group.step)
+    if step == 0:
+        return f"{group.name} loaded the initial weights"
     return f"{group.name} resumed from the checkpoint of step {step}"
 
 

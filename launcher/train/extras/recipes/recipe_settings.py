@@ -135,7 +135,7 @@ def _copy_recipe_to_config(config: JobConfig, recipe: Any) -> None:
 
 def _copy_config_to_recipe(recipe: Any, config: JobConfig) -> None:
     training = recipe.training
-    training.steps = config.training.steps
+    training.steps = max(1, config.training.steps)  # a scoring run has no steps, but builds a schedule
     training.num_tokens_per_microbatch_per_dp_rank = config.training.local_batch_size * config.training.seq_len
     training.disable_accelerator_graphs = True  # gradients are sent to other groups during the backward pass
     training.accelerator_graph_per_microbatch_group = False
