@@ -67,7 +67,7 @@ class Converter:
         reader = sources.document_reader(replace(source, file=str(path)), self.reading, encoder.special_tokens)
         writer = TokenFileWriter(folder / name, encoder)
         try:
-            tokens = writer.write(record_position(reader.chunks(), path, self.positions / name))
+            tokens = writer.write(self.reading.select(record_position(reader.chunks(), path, self.positions / name)))
         except KitError as error:
             return Conversion(name, problem=str(error), is_usage_error=isinstance(error, UsageError))
         if tokens:

@@ -82,7 +82,7 @@ def read_prefixes(files: Sequence[SourceRecord], reading: ReadOptions, share: in
     """Yield the first ``share`` characters of each file in chunks."""
     for file in files:
         remaining = share
-        for chunk, _ in document_reader(file, reading).chunks():
+        for chunk, _ in reading.select(document_reader(file, reading).chunks()):
             yield chunk[:remaining]
             remaining -= len(chunk)
             if remaining <= 0:
