@@ -54,7 +54,9 @@ def budget_flags(config: JobConfig, method: str, ranks: int) -> list[str]:
     budget = parse_budget(config.training.tokens)
     try:
         micro_batches, samples = step_batch_sizes(config, ranks)
-        schedule = BatchSchedule.parse(config.training.batch_schedule if counts_schedule(config) else FIXED, micro_batches)
+        schedule = BatchSchedule.parse(
+            config.training.batch_schedule if counts_schedule(config) else FIXED, micro_batches
+        )
     except (ValueError, ZeroDivisionError):  # A later check reports the batch size or the schedule.
         return []
     tokens_per_step = samples * config.training.seq_len

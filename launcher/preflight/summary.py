@@ -94,7 +94,11 @@ def describe_learning_rate(config: JobConfig, *, is_custom: bool) -> str:
     if is_custom:
         return f"{optimizer.lr:.3g}, with the train spec's schedule; {decay}"
     warmup = config.lr_scheduler.warmup_steps
-    peak = f"{optimizer.lr:.3g} after a warmup of {warmup:,} step{'s' * (warmup != 1)}" if warmup > 0 else f"{optimizer.lr:.3g}"
+    peak = (
+        f"{optimizer.lr:.3g} after a warmup of {warmup:,} step{'s' * (warmup != 1)}"
+        if warmup > 0
+        else f"{optimizer.lr:.3g}"
+    )
     last_rate = learning_rate(flatten_fields(asdict(config)), steps) if steps else 0.0
     return f"{peak}, and {last_rate:.3g} in the last step; {decay}"
 

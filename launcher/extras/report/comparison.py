@@ -3,41 +3,59 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from markupsafe import Markup
 
-from launcher.common.system import format_command
-from launcher.config.extra_fields import RESUME_FIELDS
-from launcher.config.flag_lists import flatten_fields
 from launcher.extras.report import page, plots
+from launcher.extras.report.differences import find_differences
+from launcher.extras.report.earlier_runs import (
+    Part,
+    find_best_losses,
+    join_validation,
+    read_parts,
+    sum_costs,
+    validation_curves,
+)
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.verdict import judge
 from launcher.preflight.saved_run import SavedRun
 from launcher.run.directory import RunDir
-from launcher.run.run_secrets import for_display
 from launcher.slurm.commands import Slurm
-from launcher.tracking.state.run_state import RunState
 from launcher.tracking.state.snapshot import Snapshot
 from launcher.tracking.watcher import Watcher
+
+Curves = list[tuple[plots.RunStyle, Mapping[int, float]]]
+
+
+class Chart(NamedTuple):
+    title: str
+    plot: Markup
 
 
 def render_comparison(runs: Sequence[RunDir]) -> str:
     snapshots = [_read_snapshot(run) for run in runs]
     states = [snapshot.state for snapshot in snapshots]
+    summaries = [snapshot.summary for snapshot in snapshots]
+    histories = [read_parts(SavedRun(run, state.manifest), state) for run, state in zip(runs, states, strict=True)]
     styles = list(itertools.islice(itertools.cycle(plots.RUN_STYLES), len(runs)))
-    by_tokens = all(state.manifest.tokens_per_step for state in states)  # A user's own code reports no tokens.
     return page.load_template("comparison.html.j2").render(
         snapshots=snapshots,
         states=states,
-        summaries=[snapshot.summary for snapshot in snapshots],
+        summaries=summaries,
+        totals=[
+            sum_costs(parts, summary.gpu_hours if summary else None)
+            for parts, summary in zip(histories, summaries, strict=True)
+        ],
+        best=[find_best_losses(join_validation(parts)) for parts in histories],
         verdicts=[judge(snapshot, diagnose(snapshot)) for snapshot in snapshots],
         styles=styles,
-        axis="tokens" if by_tokens else "step",
-        charts=_plot_losses(states, styles, by_tokens=by_tokens),
+        charts=_plot_losses(histories, styles),
         validation_sets=sorted({name for state in states for name in state.progress.validation}),
-        settings=_differing_settings(runs, states),
+        settings=find_differences(runs, states),
     )
 
 
@@ -47,53 +65,54 @@ def _read_snapshot(run: RunDir) -> Snapshot:
         return watcher.snapshot()
 
 
-def _plot_losses(
-    states: Sequence[RunState], styles: Sequence[plots.RunStyle], *, by_tokens: bool
-) -> dict[tuple[str, str], Markup]:
-    """Plot the training loss and each validation set over the same range. The keys are the kind of loss and the set."""
-    charts: dict[tuple[str, str], list[tuple[plots.RunStyle, Mapping[int, float]]]] = {}
-    positions: list[int] = []
-    for state, style in zip(states, styles, strict=True):
-        curves = {("Training", ""): state.timeline.losses}
-        curves |= {("Validation", name): curve for name, curve in state.timeline.validation.items()}
-        for key, curve in curves.items():
-            points = curve.points
-            if by_tokens:
-                points = {state.tokens_after(step): loss for step, loss in points.items()}
+def _plot_losses(histories: Sequence[Sequence[Part]], styles: Sequence[plots.RunStyle]) -> list[Chart]:
+    """Plot the training loss and each validation set over the same range.
+
+    Short branches would be squeezed behind their shared past, so they get a second chart that starts at their fork.
+    """
+    if all(parts[-1].state.manifest.is_scoring for parts in histories):  # The table has their only points.
+        return []
+    # A user's own code reports no tokens.
+    by_tokens = all(part.state.manifest.tokens_per_step for parts in histories for part in parts)
+
+    def position(part: Part, step: int) -> int:
+        return part.state.tokens_after(step) if by_tokens else step
+
+    by_title: dict[str, Curves] = {}
+    ends = []
+    for parts, style in zip(histories, styles, strict=True):
+        pieces = {"Training loss": [(part, part.state.timeline.losses) for part in parts]}
+        pieces |= {f"Validation loss on {name}": curves for name, curves in validation_curves(parts).items()}
+        end = 0
+        for title, curves in pieces.items():
+            points = {position(part, step): loss for part, curve in curves for step, loss in part.points(curve).items()}
             if points:
-                charts.setdefault(key, []).append((style, points))
-                positions += [min(points), max(points)]
-    return {
-        key: page.plot_each_width(partial(plots.plot_runs, charts[key], (min(positions), max(positions))))
-        for key in sorted(charts)
-    }
+                by_title.setdefault(title, []).append((style, points))
+                end = max(end, *points)
+        ends.append(end)
+
+    first = min((min(points) for curves in by_title.values() for _, points in curves), default=0)
+    last = max(ends)
+    shared = _find_last_shared_step(histories)
+    fork = position(*shared) if shared else 0
+    has_short_branches = (first + last) / 2 < fork < min(ends)
+    charts = []
+    for name, plotted in sorted(by_title.items()):
+        title = f"{name} by {'tokens' if by_tokens else 'step'}"
+        charts.append(Chart(title, page.plot_each_width(partial(plots.plot_runs, plotted, (first, last)))))
+        if has_short_branches:
+            late = [(style, {x: loss for x, loss in points.items() if x >= fork}) for style, points in plotted]
+            charts.append(
+                Chart(f"{title}, from the fork", page.plot_each_width(partial(plots.plot_runs, late, (fork, last))))
+            )
+    return charts
 
 
-def _differing_settings(runs: Sequence[RunDir], states: Sequence[RunState]) -> dict[str, list[str]]:
-    """Return each run's value of the settings that differ, among those that any run has set."""
-    saved_runs = [SavedRun(run, for_display(state.manifest)) for run, state in zip(runs, states, strict=True)]
-    fields = {field for saved in saved_runs for field in (*saved.file_values, *saved.flags)} - {*RESUME_FIELDS}
-    columns = [_read_settings(saved, state, sorted(fields)) for saved, state in zip(saved_runs, states, strict=True)]
-    rows = {}
-    for name in dict.fromkeys(itertools.chain(*columns)):
-        values = [str(column.get(name, "")) for column in columns]
-        if len(set(values)) > 1:
-            rows[name] = values
-    return rows
-
-
-def _read_settings(saved: SavedRun, state: RunState, fields: Sequence[str]) -> dict[str, object]:
-    manifest = saved.manifest
-    resolved = flatten_fields(manifest.resolved_config)  # It also has the defaults, but older runs lack it.
-    sizes = dict.fromkeys([manifest.group_size, state.size])  # They differ after `launcher scale`.
-    ranks = [size * manifest.ranks_per_group for size in sizes]
-    return {
-        "Replica groups": ", finally ".join(map(str, sizes)) if manifest.uses_torchft else "none",
-        "Ranks": "" if manifest.kind.has_own_environment else ", finally ".join(map(str, ranks)),
-        "Method": manifest.method,
-        "Tokens per step": f"{manifest.tokens_per_step:,}" if manifest.tokens_per_step else "",
-        "Resumed from": f"{manifest.resumed_run}, step {manifest.initial_step:,}" if manifest.resumed_run else "",
-        "Command": format_command(manifest.script, manifest.script_args) if manifest.script else "",
-        **{field: resolved.get(field, saved.value(field, "")) for field in fields},
-        **{f"Version of {package}": version for package, version in manifest.versions.items()},
-    }
+def _find_last_shared_step(histories: Sequence[Sequence[Part]]) -> tuple[Part, int] | None:
+    """Return the latest run that all histories contain, and the last step that they all take from it."""
+    last_steps = [{part.run.name: part.last_step for part in parts} for parts in histories]
+    for part in reversed(histories[0]):
+        step = min(each.get(part.run.name, 0) for each in last_steps)
+        if 0 < step < math.inf:
+            return part, int(step)
+    return None

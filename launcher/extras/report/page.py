@@ -27,6 +27,7 @@ from launcher.common.formatting import (
 from launcher.config.extra_fields import RESUME_FIELDS
 from launcher.config.flag_lists import effective_flags
 from launcher.extras.report import plots
+from launcher.extras.report.earlier_runs import find_best_losses
 from launcher.extras.report.run_history import RunHistory
 from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.display import run_metrics
@@ -51,6 +52,7 @@ def render_html(history: RunHistory) -> str:
     state = history.state
     manifest = for_display(state.manifest)
     earlier = history.earlier
+    best = find_best_losses(history.validation)
     group_incidents = [incident for incident in state.incidents if incident.replica is not None]
     outage_times = [(incident.first_symptom_at, incident.recovered_at or history.end) for incident in group_incidents]
     outage_steps = [
@@ -92,12 +94,15 @@ def render_html(history: RunHistory) -> str:
         flags=effective_flags(manifest.extra_args, without=RESUME_FIELDS),
         plan=_plan_by_topic(manifest),
         loss=plot_each_width(
-            partial(plots.plot_by_step, history.losses, outage_steps, history.validation, earlier=earlier.losses)
+            partial(
+                plots.plot_by_step, history.losses, outage_steps, history.validation, best=best, earlier=earlier.losses
+            )
         ),
         learning_rate=history.learning_rates
         and plot_each_width(partial(plots.plot_by_step, history.learning_rates, (), earlier=earlier.learning_rates)),
         gradient_norm=history.gradient_norms
         and plot_each_width(partial(plots.plot_by_step, history.gradient_norms, outage_steps)),
+        best=best,
         sets=dict(zip(history.validation, itertools.cycle(plots.VALIDATION_COLORS), strict=False)),
         timeline=plot_each_width(
             partial(plots.plot_timeline, history.lanes, *throughput_series(history), outage_times, now.tzinfo)

@@ -75,10 +75,14 @@ def plot_by_step(
     outages: Sequence[tuple[float, float]],
     validation: Mapping[str, Mapping[int, float]] = MappingProxyType({}),
     *,
+    best: Mapping[str, tuple[int, float]] = MappingProxyType({}),
     earlier: Mapping[int, float] = MappingProxyType({}),
     width: float,
 ) -> Markup:
-    """Plot a metric by step after its ``earlier`` values in other runs, shading the step ranges in ``outages``."""
+    """Plot a metric by step after its ``earlier`` values in other runs, shading the step ranges in ``outages``.
+
+    ``best`` has the point to mark in each ``validation`` curve.
+    """
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(width, CURVE_HEIGHT), layout="constrained")
         axes = figure.subplots()
@@ -87,8 +91,10 @@ def plot_by_step(
             connected = {**earlier, **dict(sorted(values.items())[:1])}
             axes.plot(*_sorted_points(connected), color=COLORS["earlier"], linewidth=1.8)
         axes.plot(*_sorted_points(values), color=COLORS["curve"], linewidth=1.8)
-        for color, losses in zip(itertools.cycle(VALIDATION_COLORS), validation.values(), strict=False):
+        for color, (name, losses) in zip(itertools.cycle(VALIDATION_COLORS), validation.items(), strict=False):
             axes.plot(*_sorted_points(losses), color=COLORS[color], linewidth=1.8, marker="o", markersize=4)
+            if name in best:
+                axes.plot(*best[name], color=COLORS[color], marker="o", markersize=11, fillstyle="none", clip_on=False)
 
         axes.margins(x=0)
         axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True))

@@ -9,12 +9,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from launcher.checkpoints.on_disk import list_checkpoints
-from launcher.common.absorbed_errors import absorb
-from launcher.common.errors import KitError
 from launcher.common.formatting import printable
 from launcher.extras.object_storage import uploader
+from launcher.extras.report.earlier_runs import Part, Totals, join_validation, read_parts, sum_costs
 from launcher.monitor.diagnosis.findings import Finding, diagnose
-from launcher.preflight.branches import find_ancestors
 from launcher.preflight.saved_run import SavedRun
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
@@ -22,7 +20,7 @@ from launcher.tracking.logs.rank_logs import locate_rank_log, read_tail
 from launcher.tracking.state.run_state import RunState
 from launcher.tracking.state.snapshot import Snapshot
 from launcher.tracking.state.stalls import last_commit_time
-from launcher.tracking.watcher import Watcher, load_run_state
+from launcher.tracking.watcher import Watcher
 
 #: Number of lines from the end of a failed rank's log that the report shows.
 EXCERPT_LINES = 15
@@ -61,7 +59,8 @@ class RunHistory:
     learning_rates: Mapping[int, float]
     earlier: EarlierSteps
     validation: Mapping[str, Mapping[int, float]]
-    """Loss of each validation set, by step."""
+    """Loss of each validation set by step, including the earlier runs'."""
+    totals: Totals
     steps: Sequence[tuple[float, int]]
     """The time and the number of committed steps, in time order. A rollback lowers the number."""
     checkpoints: Mapping[str, Sequence[int]]
@@ -92,6 +91,8 @@ def read_history(run: RunDir) -> RunHistory:
             replica: mark_stalls(activity_spans(timeline.activities.get(replica, default_changes), end), stalls)
             for replica in sorted(state.groups)
         }
+        parts = read_parts(SavedRun(run, state.manifest), state)
+        summary = snapshot.summary
         return RunHistory(
             snapshot=snapshot,
             findings=diagnose(watcher.snapshot()),
@@ -100,8 +101,9 @@ def read_history(run: RunDir) -> RunHistory:
             losses=timeline.losses.points,
             gradient_norms=timeline.gradient_norms.points,
             learning_rates=timeline.learning_rates.points,
-            earlier=_read_earlier_steps(SavedRun(run, state.manifest)),
-            validation={name: curve.points for name, curve in timeline.validation.items()},
+            earlier=_join_earlier_steps(parts[:-1]),
+            validation=join_validation(parts),
+            totals=sum_costs(parts, summary.gpu_hours if summary else None),
             steps=[(t, step) for curve in timeline.step_times for step, t in curve.points.items()],
             checkpoints=_checkpoints_by_location(run),
             lanes=lanes,
@@ -109,18 +111,15 @@ def read_history(run: RunDir) -> RunHistory:
         )
 
 
-def _read_earlier_steps(run: SavedRun) -> EarlierSteps:
+def _join_earlier_steps(parts: Sequence[Part]) -> EarlierSteps:
     losses: dict[int, float] = {}
     rates: dict[int, float] = {}
     forks = {}
-    for ancestor, fork_step in reversed(find_ancestors(run)):
-        with absorb(f"read the losses of {ancestor.name}", KitError, OSError):
-            timeline = load_run_state(ancestor.files).timeline
-            own_losses = {step: loss for step, loss in timeline.losses.points.items() if step <= fork_step}
-            rates |= {step: rate for step, rate in timeline.learning_rates.points.items() if step <= fork_step}
+    for part in parts:
+        rates |= part.points(part.state.timeline.learning_rates)
+        if own_losses := part.points(part.state.timeline.losses):
             losses |= own_losses
-            if own_losses:
-                forks[ancestor.manifest.title] = fork_step
+            forks[part.run.manifest.title] = int(part.last_step)
     return EarlierSteps(losses, rates, forks)
 
 

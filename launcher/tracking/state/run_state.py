@@ -190,6 +190,8 @@ class RunState:
 
     @property
     def progress_label(self) -> str:
+        if self.manifest.is_scoring:
+            return "step 0 (scoring only)"
         if not self.step and self.manifest.initial_step:
             return f"step {self.manifest.initial_step} of an earlier run"
         if self.progress.local_steps:
