@@ -78,8 +78,8 @@ def budget_flags(config: JobConfig, method: str, ranks: int) -> list[str]:
 def counts_schedule(config: JobConfig) -> bool:
     """Return True if the steps for the budget make up for the smaller steps of a listed batch schedule.
 
-    A replay, or a resume with the same budget and schedule, keeps the rule of its run. An elastic run's replay has a
-    list, for example, but must have as many steps as that run.
+    Versions up to 2.0.0 did not. A resume with the same budget and schedule keeps the rule of its run, because other
+    steps would change the learning rate.
     """
     training = config.training
     if training.tokens == "" or training.batch_schedule in (FIXED, ELASTIC):
@@ -89,7 +89,7 @@ def counts_schedule(config: JobConfig) -> bool:
         return True
     has_same_budget = str(earlier.value(TOKENS_FIELD)) == str(training.tokens)
     has_same_schedule = earlier.manifest.batch_schedule == training.batch_schedule
-    if training.replayed_run or (has_same_budget and has_same_schedule):
+    if has_same_budget and has_same_schedule:
         return bool(earlier.manifest.recorded.get(COUNTED_SCHEDULE_KEY))
     return True
 

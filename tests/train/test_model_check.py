@@ -230,3 +230,10 @@ def test_rejection_of_larger_rope_theta_explains_how_to_extend_context(
     assert "To extend the context" in problem
     write_model(tmp_path, {**published, "rope_theta": 2e6})
     assert not check_on_8_ranks(*flags, config="llama3.2-1b.toml")["problems"]
+
+
+def test_model_check_names_a_model_that_cannot_be_exported(check_on_8_ranks: Callable[..., Any]) -> None:
+    dense = check_on_8_ranks("--model.sizes.n_layers=1", config="qwen3-0.6b.toml", gpu="")
+    assert (dense["problems"], dense.get("export_problem"), dense["omitted_code"]) == ([], None, [])
+    experts = check_on_8_ranks("--model.flavor=debugmodel_moe", config="qwen3-0.6b.toml", gpu="")
+    assert experts["export_problem"].startswith("qwen3 cannot be exported: TOML configs convert only")

@@ -299,3 +299,22 @@ def test_weights_path_hint_suggests_download_command_or_correct_folder_and_repor
     cached.mkdir(parents=True)
     model_dir.rename(cached)
     assert weights_path_hint("models--a--Llama-9").endswith(f"--from {cached}")
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"use_sliding_window": True}, "uses a sliding window"),
+        ({"layer_types": ["full_attention", "sliding_attention"]}, "uses a sliding window"),
+        ({"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}, "unsupported RoPE scaling yarn"),
+        ({"attention_bias": True}, "uses attention_bias"),
+        ({"head_dim": 0}, "invalid head_dim"),
+        ({"model_type": "llama"}, "the model type is llama, but the config's is qwen3; use configs/llama"),
+        ({"model_type": "qwen3_moe"}, "only Llama and dense Qwen3 are supported; use a recipe"),
+    ],
+)
+def test_qwen3_that_torchtitan_would_compute_differently_is_rejected(changes: dict[str, object], message: str) -> None:
+    config = {**LLAMA_1B_CONFIG, "model_type": "qwen3", "rope_scaling": None, "head_dim": 128}
+    assert hf_model.sizes_from_hf_config(config, "qwen3")["head_dim"] == 128
+    with pytest.raises(ValueError, match=message):
+        hf_model.sizes_from_hf_config(config | changes, "qwen3")

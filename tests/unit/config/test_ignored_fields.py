@@ -25,7 +25,7 @@ SUPPORTED_FIELDS = {
     "fault_tolerance": "enable process_group process_group_timeout_ms semi_sync_method",
     "metrics": "log_freq enable_tensorboard disable_color_printing save_tb_folder save_for_all_ranks enable_wandb",
     "model": "name flavor hf_assets_path tokenizer_path converters print_after_conversion",
-    "model.sizes": "dim hidden_dim n_layers n_heads n_kv_heads vocab_size norm_eps rope_theta rope_factor "
+    "model.sizes": "dim hidden_dim n_layers n_heads n_kv_heads head_dim vocab_size norm_eps rope_theta rope_factor "
     "rope_low_freq_factor rope_high_freq_factor rope_original_length tied_embeddings",
     "optimizer": "name lr beta1 beta2 eps weight_decay implementation",
     "lr_scheduler": "warmup_steps total_steps decay_ratio decay_type min_lr_factor",

@@ -29,8 +29,10 @@ def test_summary_has_blockers_then_labelled_facts_then_one_suggestion(
     training = checks.check_training(settings, needs_data=False)
     text = "\n".join(render_summary(settings, training))
 
-    labels = "blocker blocker model resources batch compilation memory duration checkpoints reproducibility suggestion"
-    assert re.findall(r"(?m)^(\w+):", text) == labels.split()
+    assert re.findall(r"(?m)^(\w[\w ]*):", text) == [
+        *("blocker", "blocker", "model", "resources", "batch", "learning rate", "validation", "compilation"),
+        *("memory", "duration", "checkpoints", "reproducibility", "suggestion"),
+    ]
     assert "llama3 8B, 8,030,261,248 parameters" in text
     assert "96 GB each, up to 385 GB on disk" in text
     facts, advice = text.split("suggestion:")

@@ -130,6 +130,8 @@ def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() 
             "(with 2 lost, 2 times; with 3 lost, 4 times)"
         ),
         "data: 7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
+        "learning rate: 0.0008 after a warmup of 1 step, and 0.000133 in the last step; weight decay 0.1",
+        "validation: off: add `--validation.enable --validation.dataset NAME` to measure the loss on held-out data",
         "checkpoints: every 500 steps, keeping the latest 3",
         (
             "reproducibility: the run is not bit-reproducible, and the check for silent data corruption is off: "
@@ -516,7 +518,7 @@ class TestMethods:
             "--checkpoint.keep_latest_k=3",
             "--fault_tolerance.semi_sync_method=diloco",
         )
-        assert (training.sync_every, len(training.log_lines)) == (20, 8)
+        assert (training.sync_every, len(training.log_lines)) == (20, 10)
 
     def test_config_file_selects_semi_sync_method_and_must_match_method_option(self) -> None:
         with Path("c.toml").open("a") as file:

@@ -14,7 +14,7 @@ from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
 from tests.support.resumes import submit
 
 SMALL = {**LLAMA_1B_CONFIG, "hidden_size": 128, "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 2048}
-SIZES = hf_model.sizes_from_hf_config(SMALL)
+SIZES = {**hf_model.sizes_from_hf_config(SMALL), "head_dim": None}
 
 
 @pytest.fixture(autouse=True)

@@ -10,6 +10,9 @@ from pathlib import Path
 import pytest
 
 from launcher.cli.main import main
+from launcher.common.errors import UsageError
+from launcher.common.events import append_events
+from launcher.common.events.event_types import MetricsEvent, ValidationEvent
 from launcher.extras.report import plots, read_history, write_comparison
 from launcher.extras.report.page import render_html
 from launcher.run.directory import RunDir
@@ -96,3 +99,86 @@ def test_run_without_tokens_or_events_is_compared_by_step(recorded_run: RunDir, 
     assert "Training loss by step" in text
     assert "Goodput 80.0% -" in text
     assert plotted[0][1][1] <= 120
+
+
+def write_signature(run: RunDir, **parts: str) -> None:
+    run.signature.parent.mkdir(exist_ok=True)
+    run.signature.write_text(json.dumps(parts))
+
+
+def test_every_part_of_the_signatures_and_the_kits_own_settings_are_compared(recorded_run: RunDir) -> None:
+    edit_manifest(recorded_run, recorded={"max_skipped_steps": 0})
+    other = copy_run(recorded_run, "tft-7", recorded={"max_skipped_steps": 5})
+    names = "module my_model", "the training or validation data", "the [model] settings", "the GPU type", "--sums"
+    write_signature(recorded_run, **dict.fromkeys([*names, "module same", "has grown"], "old"))
+    write_signature(other, **dict.fromkeys([*names, "module added"], "new"), **{"module same": "old"})
+    text = visible_text(write_comparison([recorded_run, other]).read_text()).lower()
+    for row in (*(f"{name} old new" for name in names), "module added - new", "--max-skipped-steps 0 5"):
+        assert row.lower() in text
+    assert "module same" not in text
+    assert "has grown" not in text
+
+    other.signature.unlink()
+    text = visible_text(write_comparison([recorded_run, other]).read_text())
+    assert "Hashes of the code and data recorded unknown" in text
+
+
+def resume_at(parent: RunDir, name: str, step: int, losses: dict[int, float]) -> RunDir:
+    """Create a run that continues ``parent``, and that logs each of ``losses`` for training and for validation."""
+    run = RunDir(parent.path.with_name(name))
+    run.path.mkdir()
+    shutil.copy(parent.manifest_path, run.manifest_path)
+    edit_manifest(run, run=name, resumed_run=parent.name, initial_step=step, created=parent.manifest().created + 1)
+    for at, loss in losses.items():
+        append_events(run.events(0), MetricsEvent(t=1795190000 + at, replica=0, step=at, loss=loss))
+        append_events(run.events(0), ValidationEvent(t=1795190000 + at, replica=0, step=at, dataset="web", loss=loss))
+    return run
+
+
+def test_resumed_run_has_the_steps_failures_and_hours_of_its_earlier_runs(recorded_run: RunDir, plotted: list) -> None:
+    second = resume_at(recorded_run, "tft-7", 120, {130: 3.0, 140: 2.0, 150: 1.0})
+    third = resume_at(second, "tft-8", 140, {150: 2.5})
+    own = read_history(recorded_run)
+    text = visible_text(write_comparison([third, recorded_run]).read_text())
+    assert "Failures including earlier runs 1 1" in text
+    assert re.search(r"hours including earlier runs (\S+) \1 ", text)
+    assert "Best validation loss on web 2.0000 after step 140 -" in text
+    ((_, joined), (_, first)), _ = plotted[0]
+    assert joined == first | {130 * 8192: 3.0, 140 * 8192: 2.0, 150 * 8192: 2.5}
+
+    history = read_history(third)
+    assert history.totals == own.totals
+    assert "Best validation loss 2.0000 web, after step 140" in visible_text(render_html(history))
+
+    edit_manifest(second, recorded={"validation_samples": 8})
+    edit_manifest(third, recorded={"validation_samples": 16})
+    assert read_history(third).validation == {"web": {150: 2.5}}, "losses on other samples are not comparable"
+
+    shutil.rmtree(recorded_run.path)
+    assert "0 or more, because the logs of an earlier run are missing" in write_comparison([third, second]).read_text()
+
+
+def test_branches_get_only_their_share_of_the_parent_and_a_chart_from_the_fork(
+    recorded_run: RunDir, plotted: list
+) -> None:
+    recorded_run.mark_saved(120)
+    branches = [resume_at(recorded_run, name, 100, {110: 3.0}) for name in ("tft-7", "tft-8")]
+    assert 0.7 < read_history(branches[0]).totals.gpu_hours / read_history(recorded_run).totals.gpu_hours < 0.95
+    assert "Training loss by tokens, from the fork" in write_comparison(branches).read_text()
+    assert {x_range for _, x_range in plotted} == {(8192, 110 * 8192), (100 * 8192, 110 * 8192)}
+
+
+def test_advice_for_an_unwritable_directory_names_all_runs(
+    recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = copy_run(recorded_run, "tft-7")
+    monkeypatch.setattr("os.access", lambda *_: False)
+    with pytest.raises(UsageError, match=f"launcher report {recorded_run.path} {other.path}`"):
+        write_comparison([recorded_run, other])
+
+
+def test_compare_command_points_to_report(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("sys.argv", ["launcher", "compare", "first", "tft-7"])
+    with pytest.raises(SystemExit):
+        main()
+    assert "launcher report first tft-7`" in capsys.readouterr().err

@@ -79,3 +79,12 @@ def test_save_is_in_progress_only_while_one_of_its_files_changes(tmp_path: Path)
     assert saves_in_progress(tmp_path) == [100]
     os.utime(shard, (0, 0))
     assert saves_in_progress(tmp_path) == []
+
+
+def test_interval_that_is_a_duration_is_overdue_after_three_of_them() -> None:
+    state = saving_state(save_every=0, save_seconds=4000.0)
+    add_event(state, train_to(state, 100).now, "checkpoint", 0, step=100)
+    assert overdue_step(train_to(state, 390)) is None
+    assert overdue_step(train_to(state, 410)) == 200
+    add_event(state, state.last_event, "checkpoint", 0, step=410)
+    assert overdue_step(train_to(state, 500)) is None
