@@ -203,7 +203,7 @@ def test_own_learning_rate_schedule_is_detected(check: Check, is_custom: bool) -
 
 def test_sizes_apply_to_any_model_with_the_arguments_of_llama(check: Check) -> None:
     assert check(MODEL.format(""), "--model.name=mine", "--model.sizes.dim=32")["tensors"]["norm.weight"] == [32]
-    assert "not to qwen3" in check("", "--model.name=qwen3")["problems"][0]
+    assert "not to llama4" in check("", "--model.name=llama4")["problems"][0]
 
 
 def test_error_in_module_with_own_flags_has_its_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
