@@ -70,8 +70,6 @@ def _plot_losses(histories: Sequence[Sequence[Part]], styles: Sequence[plots.Run
 
     Short branches would be squeezed behind their shared past, so they get a second chart that starts at their fork.
     """
-    if all(parts[-1].state.manifest.is_scoring for parts in histories):  # The table has their only points.
-        return []
     # A user's own code reports no tokens.
     by_tokens = all(part.state.manifest.tokens_per_step for parts in histories for part in parts)
 
@@ -81,6 +79,8 @@ def _plot_losses(histories: Sequence[Sequence[Part]], styles: Sequence[plots.Run
     by_title: dict[str, Curves] = {}
     ends = []
     for parts, style in zip(histories, styles, strict=True):
+        if parts[-1].state.manifest.is_scoring:  # Its step 0 does not tell how long the weights were trained.
+            continue
         pieces = {"Training loss": [(part, part.state.timeline.losses) for part in parts]}
         pieces |= {f"Validation loss on {name}": curves for name, curves in validation_curves(parts).items()}
         end = 0
@@ -92,10 +92,10 @@ def _plot_losses(histories: Sequence[Sequence[Part]], styles: Sequence[plots.Run
         ends.append(end)
 
     first = min((min(points) for curves in by_title.values() for _, points in curves), default=0)
-    last = max(ends)
+    last = max(ends, default=0)
     shared = _find_last_shared_step(histories)
     fork = position(*shared) if shared else 0
-    has_short_branches = (first + last) / 2 < fork < min(ends)
+    has_short_branches = (first + last) / 2 < fork < min(ends, default=0)
     charts = []
     for name, plotted in sorted(by_title.items()):
         title = f"{name} by {'tokens' if by_tokens else 'step'}"

@@ -186,6 +186,8 @@ def _draw_throughput(axes: Axes, unit: str, speeds: Sequence[tuple[float, float]
     axes.set_ylim(bottom=0)
     axes.yaxis.set_major_formatter(EngFormatter(sep=""))
     axes.margins(x=0)
+    if not speeds:
+        axes.set_yticks([0])
 
 
 def _shade_outages(axes: Axes, outages: Sequence[tuple[float, float]]) -> None:
