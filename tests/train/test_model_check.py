@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -237,3 +238,8 @@ def test_model_check_names_a_model_that_cannot_be_exported(check_on_8_ranks: Cal
     assert (dense["problems"], dense.get("export_problem"), dense["omitted_code"]) == ([], None, [])
     experts = check_on_8_ranks("--model.flavor=debugmodel_moe", config="qwen3-0.6b.toml", gpu="")
     assert experts["export_problem"].startswith("qwen3 cannot be exported: TOML configs convert only")
+
+
+def test_tied_qwen3_counts_its_embeddings_once(check_on_8_ranks: Callable[..., Any]) -> None:
+    result = check_on_8_ranks("--model.sizes.n_layers=1", config="qwen3-0.6b.toml", gpu="")
+    assert result["parameters"] == sum(map(math.prod, result["tensors"].values()))
