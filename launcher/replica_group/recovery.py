@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -24,12 +24,17 @@ from launcher.replica_group.restart_policy import (
     SETUP_CAUSES,
     FailureRecord,
     decide,
+    failures_since_progress,
     load_failures,
     save_failure,
 )
 from launcher.run.group_count import read_group_count
 from launcher.run.setup_advice import suggest_fallback
 from launcher.slurm.spare_nodes import can_run_without
+
+#: How long the built-in trainer retries a failing step on the same nodes, if no others exist. A node may recover, but
+#: every try may repeat hours of steps.
+NODE_RECOVERY_SECONDS = 3600.0
 
 BuildRecord = Callable[[Attempt, Failure, int], FailureRecord]
 """`Attempt.failure_record`, or a function with the same arguments that has further evidence of progress."""
@@ -70,14 +75,14 @@ def apply_restart_policy(
     if decision.next is Next.NEVER and can_requeue and _may_be_node_fault(context, failure, record):
         requeue = decide_next(may_blame_node=True)
         # These checks come last, because they read every group's events and query Slurm.
-        if requeue.next is not Next.NEVER and _can_rule_out_nodes(context, record):
+        if requeue.next is not Next.NEVER and _is_worth_a_requeue(context, history, record):
             decision = requeue
     save_failure(lease_dir, attempt.number, replace(record, next=decision.next))
     return Recovery(failure=failure, record=record, history=history, decision=decision, nodes=context.nodes)
 
 
 def _may_be_node_fault(context: TaskContext, failure: Failure, record: FailureRecord) -> bool:
-    """Return True if a failure that would end the group is worth the wait for other nodes."""
+    """Return True if a failure that would end the group may come from one of its nodes."""
     ending = failure.ending
     if ending.cause in FATAL_CAUSES:  # Without a checkpoint, the retry would repeat the whole run.
         return ending.error == UNCONFIRMED_NAN and context.manifest.saves
@@ -93,12 +98,16 @@ def _current_groups(context: TaskContext) -> range:
     return range(read_group_count(context.run, context.manifest.group_size))
 
 
-def _can_rule_out_nodes(context: TaskContext, record: FailureRecord) -> bool:
-    """Return True if no other group has failed at the same step, and the group can get other nodes."""
+def _is_worth_a_requeue(context: TaskContext, history: Sequence[FailureRecord], record: FailureRecord) -> bool:
+    """Return True if no other group has failed at the same step, and other nodes or a later try may succeed."""
     for group in set(_current_groups(context)) - {context.replica}:
         for event in read_recent_events(context.run.events(group)):
             if isinstance(event, ExitEvent) and (event.step, event.cause) == (record.step, record.cause.name):
                 return False
+    has_trained = record.highest_trained_step > 0 and not context.manifest.kind.is_user_code
+    is_recent = record.t - failures_since_progress(history, record)[-1].t < NODE_RECOVERY_SECONDS
+    if has_trained and is_recent and record.cause not in FATAL_CAUSES:
+        return True
     with absorb("check for other suitable nodes", KitError):
         return can_run_without(context.slurm, context.task_id, record.suspects, num_nodes=len(context.nodes))
     return True

@@ -381,9 +381,10 @@ def fails_at_step(run: RunDir, step: int) -> Callable[[FakeRanks], list[Failure]
     return poll
 
 
-def test_group_that_always_fails_at_same_step_is_requeued_once_and_then_given_up(
-    run_launcher: Callable[..., int], run: RunDir
+def test_group_that_has_long_failed_at_same_step_is_requeued_once_and_then_given_up(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("launcher.replica_group.recovery.NODE_RECOVERY_SECONDS", 0.0)
     fails = fails_at_step(run, 9)
     assert run_launcher(fails, fails, fails, fails) == REQUEUE_EXIT_CODE
     run.events(1).write_text("")  # In a long run, these events would no longer be among the recent ones.

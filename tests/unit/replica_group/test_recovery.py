@@ -66,8 +66,17 @@ def test_failing_step_ends_the_group_only_on_another_node(group, fake_run):
     assert group.fail(KILLED, "ac") == [NEVER]
 
 
+def test_failing_step_is_retried_on_the_only_nodes_until_the_requeues_are_used_up(group):
+    group.set_cluster("ab")
+    assert group.fail(KILLED, times=14) == [HERE] * 3 + [ELSEWHERE] * 10 + [NEVER]
+
+
 @pytest.mark.parametrize("reason", ["no other node", "--nodelist", "no requeue", "another group"])
-def test_failing_step_gets_five_attempts_if_other_nodes_cannot_help(group, fake_run, reason):
+def test_step_that_has_failed_for_long_gets_five_attempts_if_other_nodes_cannot_help(
+    group, fake_run, monkeypatch, reason
+):
+    if reason in ("no other node", "--nodelist"):
+        monkeypatch.setattr("launcher.replica_group.recovery.NODE_RECOVERY_SECONDS", 0.0)
     if reason == "no other node":
         group.set_cluster("ab")
     elif reason == "--nodelist":
