@@ -4,6 +4,8 @@ Slurm counts a time limit from the start of each task. Every failure would there
 day for its restart, and with the fixed batch, one missing group can slow the run as much as a missing wave. Instead, a
 group leaves at the earliest time limit in its wave. That costs it one early restart after a failure.
 
+A group leaves early only while the other wave trains, because the run would otherwise stop.
+
 The two waves stay independent, so that a slow restart of one does not keep running into the departure of the other.
 """
 
@@ -13,9 +15,11 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from launcher.common.events.launcher_log import read_recent_events
 from launcher.common.protocol.leave_order import wave_of
 from launcher.common.timestamps import time_in
 from launcher.node.task_context import TaskContext
+from launcher.replica_group.attempt_progress import is_training
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,22 +64,14 @@ def choose_shared_limit(own: Allocation, others: Iterable[Allocation], notice: f
 
 
 def query_shared_limit(context: TaskContext) -> float | None:
-    """Apply `choose_shared_limit` to the run's tasks, or raise QueryError.
-
-    A group stays if the whole other wave is stuck in the queue, because leaving early would then stop the run.
-    """
+    """Apply `choose_shared_limit` to the run's tasks, or raise QueryError."""
     notice, now = context.settings.notice, time.time()
     submit_times = context.slurm.submit_times()
     allocations = {}
-    available_waves = set()
     for job in context.slurm.run_jobs(context.run):
         queued_at = submit_times.get(job.job_id)
         if job.task is None or queued_at is None:
             continue
-        is_stuck = job.state == "PENDING" and now - queued_at > notice
-        if not is_stuck:
-            available_waves.add(wave_of(job.task))
-
         starts_at, ends_at = time_in(job.start), time_in(job.end)
         if job.state == "RUNNING" and starts_at and ends_at:
             allocations[job.name] = Allocation(
@@ -83,6 +79,11 @@ def query_shared_limit(context: TaskContext) -> float | None:
             )
 
     own = allocations.pop(context.task_id, None)
-    if own is None or available_waves == {wave_of(own.replica)}:
-        return None
-    return choose_shared_limit(own, allocations.values(), notice, now)
+    return choose_shared_limit(own, allocations.values(), notice, now) if own else None
+
+
+def query_other_wave_trains(context: TaskContext) -> bool:
+    """Query whether a group of the other wave would continue the training without this one, or raise QueryError."""
+    running = {job.task for job in context.slurm.run_jobs(context.run) if job.state == "RUNNING"}
+    others = [replica for replica in running if replica is not None and wave_of(replica) != wave_of(context.replica)]
+    return any(is_training(read_recent_events(context.run.events(replica))) for replica in others)

@@ -131,6 +131,8 @@ class AttemptState:
     has_left: bool = False
     """Whether the group left the run on request before the last step. A surplus group on an idle node may leave at any
     time."""
+    leaves_as_planned: bool = False
+    """Whether the launcher asked the ranks to leave for a time limit or a move."""
     restarts_in_place: bool = False
     was_requeued: bool = False
     """Whether Slurm has reported the requeue of the attempt's task."""

@@ -6,9 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.replica_group.shared_time_limit import Allocation, choose_shared_limit, query_shared_limit
+from launcher.common.events import Event, append_events
+from launcher.replica_group.shared_time_limit import (
+    Allocation,
+    choose_shared_limit,
+    query_other_wave_trains,
+    query_shared_limit,
+)
 from launcher.slurm.commands import Slurm
 from launcher.slurm.slurm_records import parse_jobs
+from tests.support.events import array_task
 
 HOUR = 3600
 DAY = 24 * HOUR
@@ -52,7 +59,7 @@ def test_task_that_overruns_its_limit_is_not_followed():
     [
         ("20_2", "RUNNING", "2100-01-02T00:01:00"),
         ("20_2", "COMPLETING", "2100-01-02T00:01:00"),
-        ("20_2", "PENDING", None),
+        ("20_2", "PENDING", "2100-01-02T00:01:00"),
         ("12_6", "RUNNING", None),
         ("12_8", "RUNNING", None),
     ],
@@ -75,3 +82,35 @@ def test_query_compares_the_running_tasks_of_all_arrays(monkeypatch, task_id, ot
     context = SimpleNamespace(slurm=slurm, run=None, task_id=task_id, settings=SimpleNamespace(notice=NOTICE))
 
     assert query_shared_limit(context) == (expected and datetime.fromisoformat(expected).timestamp())
+
+
+EVENT_FIELDS = {
+    "launch": {"nodes": ["w1"]},
+    "commit": {"step": 7, "committed": True},
+    "progress": {"titan_step": 7},
+    "leaving": {"why": "its time limit is near"},
+    "exit": {"code": 1, "reason": "crashed"},
+}
+
+
+@pytest.mark.parametrize(
+    ("state", "kinds", "expected"),
+    [
+        ("RUNNING", "launch commit", True),
+        ("RUNNING", "progress", True),
+        ("RUNNING", "commit exit launch commit", True),
+        ("PENDING", "launch commit", False),
+        ("SUSPENDED", "launch commit", False),
+        ("RUNNING", "", False),
+        ("RUNNING", "commit launch", False),
+        ("RUNNING", "launch commit leaving commit", False),
+        ("RUNNING", "launch commit exit", False),
+    ],
+)
+def test_other_wave_trains_only_if_a_running_group_has_the_weights_and_stays(run, state, kinds, expected):
+    for replica, names in enumerate(["commit", kinds, "commit"]):
+        for kind in names.split():
+            append_events(run.events(replica), Event(t=1.0, kind=kind, replica=replica, fields=EVENT_FIELDS[kind]))
+    jobs = [array_task(0, "RUNNING"), array_task(1, state), array_task(2, "RUNNING")]
+    context = SimpleNamespace(slurm=SimpleNamespace(run_jobs=lambda run: jobs), run=run, replica=2)
+    assert query_other_wave_trains(context) is expected

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from launcher.common.errors import QueryError
 from launcher.common.protocol.exit_causes import MOVES, TIME_IS_UP
 from launcher.replica_group import conventional_job, leave_requests, reservation_end
 from launcher.replica_group.leave_requests import LeaveRequests
@@ -78,10 +79,28 @@ def test_group_leaves_in_turn_before_an_extended_shared_limit_whose_owner_has_al
         return 8 * HOUR if clock.now < 7.5 * HOUR else 12 * HOUR
 
     requests = LeaveRequests(slot, 600, lambda: 20 * HOUR)
-    requests.watch_shared_limit(query_limit)
+    requests.watch_shared_limit(query_limit, lambda: True)
 
     assert departure(requests, clock, 12 * HOUR) == seconds - 1
     assert requests.leave_reason() == TIME_IS_UP
+
+
+@pytest.mark.parametrize("responds", [True, False])
+@pytest.mark.parametrize(("slot", "seconds"), [(2, 600), (3, 300)])
+def test_group_keeps_its_own_limit_unless_the_other_wave_trains_at_its_turn(clock, slot, seconds, responds):
+    queried_at = []
+
+    def query_other_wave():
+        queried_at.append(clock.now)
+        if not responds:
+            raise QueryError("squeue timed out")
+        return False
+
+    requests = LeaveRequests(slot, 600, lambda: 20 * HOUR)
+    requests.watch_shared_limit(lambda: 12 * HOUR, query_other_wave)
+
+    assert queried_at == [12 * HOUR - seconds]
+    assert departure(requests, clock, 12 * HOUR) == 0
 
 
 @pytest.mark.parametrize(("limit", "ends_run", "seconds"), [(900, False, 0), (900, True, 89), (8 * HOUR, True, 239)])

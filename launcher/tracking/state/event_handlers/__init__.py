@@ -66,6 +66,7 @@ GROUP_HANDLERS = _by_event_type(
     attempt_lifecycle.on_model_ready,
     attempt_lifecycle.on_hang,
     attempt_lifecycle.on_blocking_rank,
+    attempt_lifecycle.on_leave_request,
     attempt_lifecycle.on_leave,
     attempt_lifecycle.on_training_end,
     attempt_lifecycle.on_exit,

@@ -12,6 +12,7 @@ from launcher.common.events.event_types import (
     HeldUpEvent,
     LaunchEvent,
     LeaveEvent,
+    LeavingEvent,
     NodeEvent,
     QueuedEvent,
     ReadyEvent,
@@ -20,7 +21,7 @@ from launcher.common.events.event_types import (
     TaskEndedEvent,
     TaskStoppedEvent,
 )
-from launcher.common.protocol.exit_causes import WRONG_RESULTS, Cause, ExitInfo, Next
+from launcher.common.protocol.exit_causes import MOVES, TIME_IS_UP, WRONG_RESULTS, Cause, ExitInfo, Next
 from launcher.slurm.slurm_records import UNEVALUATED_REASONS
 from launcher.tracking.state.avoided_nodes import AvoidedNode
 from launcher.tracking.state.culprits import Culprit
@@ -83,6 +84,10 @@ def on_blocking_rank(state: RunState, group: GroupStatus, event: HeldUpEvent) ->
 
 
 # -- Exit ------------------------------------------------------------------------------------
+
+
+def on_leave_request(state: RunState, group: GroupStatus, event: LeavingEvent) -> None:
+    group.latest_attempt.leaves_as_planned = event.why in (TIME_IS_UP, MOVES)
 
 
 def on_leave(state: RunState, group: GroupStatus, event: LeaveEvent) -> None:

@@ -152,7 +152,8 @@ def _is_expected_departure(state: RunState, group: GroupStatus) -> bool:
     # If Slurm's queue shows the requeue first, that opens an incident, which receives the evidence from the log.
     has_eviction_in_queue = attempt.was_requeued and state.unresolved_incident(group.replica) is not None
     is_evicted = (has_eviction_in_log or has_eviction_in_queue) and not state.is_surplus(group)
-    left_on_request = attempt.has_left and not is_evicted
+    # Slurm logs the launcher's own requeue in whole seconds, so that message can precede the launcher's exit event.
+    left_on_request = attempt.has_left and (attempt.leaves_as_planned or not is_evicted)
     return attempt.ended_cleanly or left_on_request or is_at_last_step or state.cancelled
 
 
