@@ -50,8 +50,8 @@ def choose_departure(facts: DepartureFacts) -> Departure:
 
     The first matching rule applies:
 
-    1. The group has to leave and got no quorum. It leaves, as the last group if it has trained, because it cannot
-       determine whether others are still training.
+    1. The group has a fatal error, or has to leave and got no quorum. It leaves, as the last group if it has trained,
+       because it cannot determine whether others are still training.
     2. No new quorum is needed. It stays: leaving is deferred until all groups request a quorum,
        so that no step fails.
     3. It was not signaled to leave, and has not detected that the run is finished. It stays. A group checks for a

@@ -74,8 +74,8 @@ def test_leaving_group_stops_waiting_for_quorum(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.usefixtures("one_rank")
-def test_quorum_error_on_one_rank_is_raised_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other ranks wait for this rank, so it must exit to make the group restart."""
+def test_quorum_error_on_one_rank_ends_the_wait_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other ranks would wait for this rank's request forever."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
     def fail(request: object) -> None:
@@ -83,8 +83,8 @@ def test_quorum_error_on_one_rank_is_raised_immediately(monkeypatch: pytest.Monk
 
     with lighthouse() as address, single_rank_manager(address) as manager:
         manager._quorum_rpc = fail
-        monkeypatch.setattr(quorum, "max_over_ranks", lambda *values: [1, 0, 0])
-        with pytest.raises(OSError, match="the connection is lost"):
+        monkeypatch.setattr(quorum, "max_over_ranks", lambda waits, *others: [1, *others])
+        with pytest.raises(quorum.QuorumRequestError, match="the connection is lost"):
             manager.start_quorum()
         manager.shutdown(wait=True)
 

@@ -1,0 +1,64 @@
+"""A group whose weights are intact saves them before an error ends it, even if only one rank has that error."""
+
+import pytest
+
+from launcher.checkpoints import retention
+from launcher.checkpoints.on_disk import list_checkpoints
+from tests.support.real_groups import run_groups
+
+pytestmark = pytest.mark.release
+
+LOCAL_SGD = (
+    "--fault_tolerance.semi_sync_method=local_sgd",
+    "--fault_tolerance.sync_steps=3",
+    "--fault_tolerance.group_size=1",
+)
+
+
+def describe_exit(rank, before_try):
+    try:
+        return rank.train(before_try)
+    except (SystemExit, OSError) as error:
+        return str(error)
+
+
+def fail_quorum_request_of_one_rank(rank):
+    def fail(request):
+        raise OSError("http2 error")
+
+    def before_try(step):
+        if step == 3:
+            rank.membership._quorum_each_step = True
+            if rank.index == 1:
+                rank.membership.manager._quorum_rpc = fail
+
+    return describe_exit(rank, before_try)
+
+
+@pytest.mark.parametrize(("flags", "step"), [((), 4), (LOCAL_SGD, 6)], ids=["hsdp", "local_sgd"])
+def test_group_saves_before_a_failed_quorum_request_ends_it(tmp_path, flags, step):
+    flags = ("--checkpoint.interval=500", "--training.steps=20", *flags)
+    assert run_groups(tmp_path, fail_quorum_request_of_one_rank, *flags, groups=1) == [["0", "http2 error"]]
+    checkpoint = tmp_path / "checkpoint" / f"step-{step}"
+    assert list_checkpoints(checkpoint.parent) == [(step, checkpoint)]
+    assert retention.find_survivors(checkpoint.parent).last_good == checkpoint
+
+
+def corrupt_gradients_of_one_rank(rank):
+    import torch
+
+    from launcher.train.exchange.group_network import GroupNetwork
+
+    def before_try(step):
+        if step == 3 and rank.index == 1:
+            GroupNetwork.checksum = property(lambda network: torch.tensor(1))
+
+    return describe_exit(rank, before_try)
+
+
+def test_groups_save_before_repeated_corruption_ends_them_all(tmp_path):
+    results = run_groups(tmp_path, corrupt_gradients_of_one_rank, "--checkpoint.interval=500", min_quorum=2)
+    for first_rank, second_rank in results:
+        assert first_rank == "0"
+        assert "corrupted in transit" in second_rank
+    assert [step for step, _ in list_checkpoints(tmp_path / "checkpoint")] == [3]
