@@ -1,8 +1,8 @@
 """Store a partial replay of a run's logs, so that a later reader has to replay only the rest.
 
 The cache is plain data (`state_encoding.py`), which all users and all versions of the kit share. It is ignored unless
-it was made from the same logs, which may only have grown since. A user who cannot write to the run directory keeps any
-update in a private folder.
+it was made from the same event files, which may only have grown since. A user who cannot write to the run directory
+keeps any update in a private folder.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from launcher.common.files import exists_in_listing, write_atomic
 from launcher.common.logs import ignore_errors
 from launcher.run.directory import RunDir
 from launcher.tracking import state_encoding
-from launcher.tracking.logs.event_stream import LogPosition, unrotated_name
+from launcher.tracking.logs.event_stream import LogPosition, is_text_log, unrotated_name
 from launcher.tracking.state.event_handlers import MonitorNotice
 from launcher.tracking.state.run_state import RunState
 
@@ -70,7 +70,7 @@ def save_replay(run: RunDir, replay: Replay) -> None:
     content = json.dumps(state_encoding.encode([replay.state, replay.notices, replay.pending]), separators=(",", ":"))
     stored = {
         "positions": replay.positions,
-        "digest": _digest_of_inputs(run, replay.positions),
+        "digest": _digest_of_inputs(run, _without_text_logs(replay.positions)),
         "content": base64.b64encode(zlib.compress(content.encode())).decode(),
     }
     if run.other_owner or not os.access(run.path, os.W_OK):
@@ -112,16 +112,23 @@ def _read_caches(run: RunDir) -> list[_StoredReplay]:
 
 
 def _read_cache(run: RunDir, path: Path) -> _StoredReplay | None:
-    """Return a cache unless it is unreadable, or one of its logs was deleted, truncated, replaced or rotated."""
+    """Return a cache unless it is unreadable, or a log was rotated, or an event file was deleted or changed."""
     if not exists_in_listing(path):
         return None
     with ignore_errors(OSError, ValueError, TypeError, KeyError, AttributeError):
         stored = json.loads(path.read_bytes())
         positions = {name: LogPosition(*values) for name, values in stored["positions"].items()}
         logs = {name for name in os.listdir(run.path) if name in positions or unrotated_name(name) in positions}
-        if logs == positions.keys() and stored["digest"] == _digest_of_inputs(run, positions):
+        # The digest of version 2.0.0 includes the text logs.
+        digests = (_digest_of_inputs(run, inputs) for inputs in (_without_text_logs(positions), positions))
+        if logs <= positions.keys() and stored["digest"] in digests:
             return _StoredReplay(positions, stored["content"])
     return None
+
+
+def _without_text_logs(positions: Mapping[str, LogPosition]) -> dict[str, LogPosition]:
+    """Omit the logs that may be links into a clone, which can be deleted, or be private to its owner."""
+    return {name: position for name, position in positions.items() if not is_text_log(name)}
 
 
 def _digest_of_inputs(run: RunDir, positions: Mapping[str, LogPosition]) -> str:

@@ -186,7 +186,8 @@ class Watcher:
             notices += self._apply_event(FinishedEvent(t=self.state.last_event or time.time()))
 
         now = time.time()
-        self._unreadable_since = {name: self._unreadable_since.get(name, now) for name in self.read_errors}
+        unreadable = [*self.read_errors, *self._sources.text_log_errors]
+        self._unreadable_since = {name: self._unreadable_since.get(name, now) for name in unreadable}
         update_stalled_groups(self.state, self._last_active_time() if final else now)
         return notices
 
@@ -377,6 +378,7 @@ class Watcher:
             wall_time=now,
             slurm=status,
             read_errors=self.read_errors,
+            text_log_errors=dict(self._sources.text_log_errors),
             clock_offsets={str(path): seconds for path, seconds in self._sources.clock_offsets.items()},
             lighthouse_error=status.lighthouse_error if self._poller.is_lighthouse_down else "",
             may_lack_events=bool(status.disk_error) or is_catching_up,

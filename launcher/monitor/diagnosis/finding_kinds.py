@@ -115,6 +115,7 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "critical", "The lighthouse does not respond", "Until a replica group is lost", Response.USER
     ),
     "log_silent": FindingKind("warning", "A given log contains no events", "Unknown"),
+    "log_unreadable": FindingKind("warning", "A task's text log cannot be read", "Yes"),
     "loss_jump": FindingKind(
         "warning",
         "The loss is far above its best level",

@@ -18,7 +18,7 @@ class LiveFindings:
         previous = self._findings if briefly_unreadable else []
         findings = []
         for finding in diagnose(self._watcher.snapshot(), previous):
-            is_premature = finding.kind == "monitor_blind" and finding.what in briefly_unreadable
+            is_premature = finding.kind in ("monitor_blind", "log_unreadable") and finding.what in briefly_unreadable
             if not is_premature:
                 findings.append(finding)
         self._findings = findings

@@ -116,6 +116,8 @@ class EventSource:
     def __init__(self, logs: Sequence[LogFile] = ()) -> None:
         self.read_errors: dict[str, str] = {}
         """Error messages from the latest read, keyed by path."""
+        self.text_log_errors: dict[str, str] = {}
+        """The errors of a run directory's text logs, which only help to explain a failure."""
         self.clock_offsets: Mapping[Path, float] = {}
         """Seconds by which each skewed log's clock is ahead of the monitor's."""
         self.logs_without_events: Sequence[str] = ()
@@ -143,13 +145,18 @@ class EventSource:
                 are due.
         """
         self.read_errors.clear()
+        self.text_log_errors.clear()
         self._discover_files()
         logs = self._logs
         if training is not None and not final:
             logs = [log for log in logs if _is_due(log, training)]
-        yield from heapq.merge(*(log.events(self.read_errors) for log in logs), key=attrgetter("t"))
+        yield from heapq.merge(*(log.events(self._errors_of(log)) for log in logs), key=attrgetter("t"))
         if final:
             yield from self._trailing_events()
+
+    def _errors_of(self, log: LogFile) -> dict[str, str]:
+        """Return where an error in reading ``log`` is stored."""
+        return self.read_errors
 
     def _trailing_events(self) -> Iterator[Event]:
         for log in self._logs:
@@ -197,6 +204,9 @@ class RunDirSource(EventSource):
                 unread += log.path.stat().st_size - log.position.offset
         return unread
 
+    def _errors_of(self, log: LogFile) -> dict[str, str]:
+        return self.text_log_errors if is_text_log(log.path.name) else self.read_errors
+
     def _discover_files(self) -> None:
         """Update the list of logs, and check the marker files."""
         try:
@@ -237,7 +247,7 @@ def _make_log_file(path: Path) -> LogFile | None:
         return LogFile(path, None if base_name.endswith(".jsonl") else LighthouseLogParser())
     if base_name.endswith(".jsonl"):
         return LogFile(path)
-    if base_name.endswith((".out", ".err")):
+    if is_text_log(base_name):
         return LogFile(path, TextLogParser(replica_from_filename(path), EXTERNAL_PATTERNS))
     return None
 
@@ -248,6 +258,11 @@ def _make_log_file(path: Path) -> LogFile | None:
 def unrotated_name(name: str) -> str:
     """Return a log's file name without rotation and compression suffixes."""
     return _ROTATION_SUFFIX.sub("", name)
+
+
+def is_text_log(name: str) -> bool:
+    """Return True for the output of a task in a run directory."""
+    return unrotated_name(name).endswith((".out", ".err")) and not name.startswith("lighthouse.")
 
 
 def is_event_log(path: Path) -> bool:

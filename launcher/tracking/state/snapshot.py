@@ -64,6 +64,8 @@ class Snapshot:
     slurm: ClusterStatus = field(default_factory=ClusterStatus)
     read_errors: Mapping[str, str] = field(default_factory=dict)
     """Error messages for unavailable sources, keyed by path or "Slurm"."""
+    text_log_errors: Mapping[str, str] = field(default_factory=dict)
+    """The error messages for a run directory's text logs, without which the run's state is still known."""
     clock_offsets: Mapping[str, float] = field(default_factory=dict)
     """Seconds by which each skewed log's clock was ahead."""
     logs_without_events: Sequence[str] = ()

@@ -207,3 +207,33 @@ def test_replay_cache_stays_valid_in_a_copy_of_the_run(recorded_run: RunDir, tmp
     moved = RunDir(shutil.copytree(recorded_run.path, tmp_path / "moved"))
     assert load_replay(moved) is not None
     assert read_run(moved) == expected
+
+
+@pytest.mark.parametrize("is_cached_before", [True, False])
+def test_unreadable_text_log_disables_neither_the_cache_nor_the_guardian(recorded_run, tmp_path, is_cached_before):
+    target = tmp_path / "clone.err"
+    target.write_text("a line\n")
+    log = recorded_run.log(0, "err")
+    log.unlink(missing_ok=True)
+    log.symlink_to(target)
+    if is_cached_before:
+        update_replay_cache(recorded_run)
+    target.unlink()
+    if not is_cached_before:
+        update_replay_cache(recorded_run)
+
+    assert load_replay(recorded_run) is not None
+    with Watcher.for_run(recorded_run) as watcher:
+        watcher.poll(final=True)
+        snapshot = watcher.snapshot()
+    assert not snapshot.has_unreadable_logs
+    assert {finding.kind for finding in diagnose(snapshot)} & {"monitor_blind", "log_unreadable"} == {"log_unreadable"}
+    log.unlink()
+    assert load_replay(recorded_run) is not None
+
+
+def test_unreadable_event_file_is_not_cached_as_empty(recorded_run):
+    recorded_run.events(1).unlink()
+    recorded_run.events(1).symlink_to("missing")
+    update_replay_cache(recorded_run)
+    assert load_replay(recorded_run) is None
