@@ -1,11 +1,13 @@
-"""Exclusive locks that are released automatically when the process that holds them exits."""
+"""Locks that are released automatically when the process that holds them exits."""
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import hashlib
 import socket
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
@@ -13,6 +15,8 @@ from typing import IO
 Lock = IO[str] | socket.socket
 #: Interval between attempts to acquire a lock.
 POLL_INTERVAL_SECONDS = 0.05
+#: How long a reader waits for `is_lock_shared`, which briefly takes the lock, before it continues without one.
+SHARED_LOCK_TIMEOUT_SECONDS = 5.0
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
@@ -49,6 +53,35 @@ def is_lock_held(path: Path) -> bool:
     with path.open() as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Shared, so that concurrent checks do not conflict.
+        except BlockingIOError:
+            return True
+        except OSError:
+            return _is_socket_lock_held(path)
+    return False
+
+
+@contextlib.contextmanager
+def hold_shared_lock(path: Path) -> Iterator[None]:
+    """Share the lock on an existing file with its other readers. Without flock, only the first one holds a lock."""
+    with path.open() as file, contextlib.ExitStack() as stack:
+        deadline = time.monotonic() + SHARED_LOCK_TIMEOUT_SECONDS
+        while time.monotonic() < deadline:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                time.sleep(POLL_INTERVAL_SECONDS)
+                continue
+            except OSError:
+                stack.enter_context(_acquire_socket_lock(path) or contextlib.nullcontext())
+            break
+        yield
+
+
+def is_lock_shared(path: Path) -> bool:
+    """Return True if a process is in `hold_shared_lock`. Raises OSError if the file is missing or read-only."""
+    with path.open("r+") as file:  # NFS grants an exclusive lock only on a file that is open for writing.
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
         except OSError:

@@ -327,3 +327,12 @@ def is_preempted(job: Mapping[str, str]) -> bool:
     preempted_at = time_in(job.get("PreemptTime", ""))
     started_at = time_in(job.get("StartTime", ""))
     return preempted_at is not None and started_at is not None and preempted_at >= started_at
+
+
+class PendingJob(NamedTuple):
+    """A job or array whose script has yet to start."""
+
+    array_job_id: int
+    user_id: int
+    work_dir: str
+    command: str
