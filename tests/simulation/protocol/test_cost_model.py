@@ -90,7 +90,7 @@ def simulated_loss(run, absences, is_elastic, monkeypatch):
     history = next(each for each in histories if each.step_seconds == 10 and not each.is_semi_sync)
     history.step_seconds, history.is_elastic = STEP_SECONDS, is_elastic
     history.heal_seconds, history.save_seconds, history.save_every, history.startup_seconds = 1.0, 200.0, 10**6, 0.1
-    monkeypatch.setattr(Group, "connect", lambda group, manager: group.clock.sleep(2.0))  # NCCL reconnects.
+    monkeypatch.setattr(Group, "connect", lambda group, manager, **options: group.clock.sleep(2.0))  # NCCL reconnects.
 
     def leave(replica):
         history.queued_replicas.add(replica)
