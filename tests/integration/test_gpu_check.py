@@ -174,7 +174,6 @@ def test_gpu_check_records_overlap_transport_if_exchange_passes_and_plain_nccl_o
         return StressResult(20_000, 9.0, 64 << 20, 50, 0.5)
 
     monkeypatch.setattr(exchange_checks, "stress", stress)
-    monkeypatch.setattr(transport_choice, "library_versions", lambda: {"nvidia-nccl-cu13": "2.29.7"})
     lines = exchange_checks.check_exchange(make_context(tmp_path, machine=EIGHT_GPUS))
     if failing_method:
         with pytest.raises(error):
