@@ -90,9 +90,9 @@ def calculate_column(nodes: int, assumed: Assumptions) -> dict[str, float]:
     slow = replace(base, assumed=replace(assumed, queue=SLOW_REPLACEMENT_MINUTES))
     cases = [
         ("Base case", base, list(SYSTEMS)),
-        ("Shipped batch", make_shipped_case(nodes, assumed), [SCRIPT, ONE_GROUP, FIXED, ELASTIC]),
-        ("No time limit", replace(base, assumed=replace(assumed, limit=0)), [SCRIPT, FIXED]),
-        ("A node takes 4 hours", slow, [SCRIPT, ONE_GROUP, FIXED, ELASTIC]),
+        ("Shipped batch", make_shipped_case(nodes, assumed), [SCRIPT, "NVRx", ONE_GROUP, FIXED, ELASTIC]),
+        ("No time limit", replace(base, assumed=replace(assumed, limit=0)), [SCRIPT, "NVRx", FIXED]),
+        ("A node takes 4 hours", slow, [SCRIPT, "NVRx", ONE_GROUP, FIXED, ELASTIC]),
         ("No overlap", replace(base, overlaps=False), [FIXED]),
         ("Ethernet", replace(base, gigabytes_per_second=assumed.ethernet), [SCRIPT, FIXED]),
     ]

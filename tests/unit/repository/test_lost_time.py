@@ -1,6 +1,7 @@
 """Tests for the cost model, and for the figures that the manual takes from it."""
 
 import json
+import operator
 import re
 import runpy
 import subprocess
@@ -31,7 +32,7 @@ def read_percentages(output, label):
     return [float(number) for number in re.findall(r"([\d.]+)%", row)]
 
 
-def test_manual_and_readme_have_the_figures_that_lost_time_script_prints_by_default():
+def test_manual_has_the_figures_that_lost_time_script_prints_by_default():
     output = run_script().stdout
     section = PAGE.read_text().partition("## Time lost")[2].partition("\n## ")[0]
     rows = re.findall(r"(?m)^\|.*", section)
@@ -40,16 +41,18 @@ def test_manual_and_readme_have_the_figures_that_lost_time_script_prints_by_defa
     [ethernet] = re.findall("On Ethernet, .*", section)
     expected = [read_percentages(output, f"Ethernet | {system}")[1] for system in ("HSDP", "Replica groups")]
     assert read_percentages(ethernet, "On Ethernet") == expected
+    for row in ("| NVRx |", "| No time limit |", "| No overlap |"):
+        assert row in section, "the page must include the least favorable comparisons"
 
-    kit, script, shipped_kit, shipped_script = (
-        read_percentages(output, f"{case} | {system}")
-        for case in ("Base case", "Shipped batch")
-        for system in ("Replica groups, fixed", "HSDP")
-    )
-    readme = " ".join((REPOSITORY / "README.md").read_text().split())
-    sentence = re.search(r"With 4 million tokens .*?\. ", readme)[0]
-    expected = [kit[1], kit[4], script[1], script[4], shipped_kit[1], shipped_script[1]]
-    assert read_percentages(sentence, "With 4 million") == expected
+
+def test_recommendation_of_the_readme_follows_from_the_cost_model():
+    output = run_script().stdout
+    for case in ("Base case", "Shipped batch", "No time limit"):
+        kit, script = (read_percentages(output, f"{case} | {system}") for system in ("Replica groups, fixed", "HSDP"))
+        assert kit == pytest.approx(script, abs=1)
+    kit = read_percentages(output, "4 hours | Replica groups, elastic")
+    for peer in ("HSDP", "NVRx"):
+        assert all(map(operator.le, kit, read_percentages(output, f"4 hours | {peer}")))
 
 
 @pytest.mark.release
@@ -215,7 +218,7 @@ def test_estimated_lost_time_of_replica_groups_on_64_gpus_is_at_most_two_percent
 @pytest.mark.parametrize("flags", [["--failures=3000"], ["--queue=100000"], ["--ethernet=0.001", "--failures=500"]])
 def test_estimated_lost_time_stays_between_0_and_100_percent_for_extreme_inputs(flags):
     losses = [float(number) for number in re.findall(r"(-?[\d.]+)%", run_script("--gpus=16,256", *flags).stdout)]
-    assert len(losses) == 40
+    assert len(losses) == 46
     assert 0 <= min(losses) <= max(losses) <= 100
 
 
