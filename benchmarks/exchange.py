@@ -1,6 +1,6 @@
 """Measure how long replica groups take to sum gradients, relative to the minimum that their links allow.
 
-    python -m benchmarks.exchange [--megabits 200] [--groups 2 4 8] [--keep MACHINE]
+    python -m benchmarks.exchange [--megabits 200] [--groups 2 4 8]
     python -m benchmarks.exchange --megabits 0 --groups 2
 
 Each group is a process with a rate-limited link. The groups sum 64 MB, alternating between the trainer's method (8
@@ -27,7 +27,6 @@ from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.process_group import ReconfigureOptions
 
 from benchmarks.support.links import Host, hosts
-from benchmarks.support.results import keep
 from launcher.data.step_layout import plan_layout
 from launcher.train.exchange import gloo
 from launcher.train.exchange.allreduce import TreeAllReduce
@@ -168,24 +167,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--megabits", type=int, default=200, help="link speed in Mbit/s, or 0 for no limit")
     parser.add_argument("--groups", type=int, nargs="+", default=GROUPS)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    results = {}
     for groups in options.groups:
-        results[groups] = measure(groups, options.megabits)
-        print(groups, {name: round(ratio, 2) for name, ratio in results[groups].items()}, flush=True)
+        ratios = measure(groups, options.megabits)
+        print(groups, {name: round(ratio, 2) for name, ratio in ratios.items()}, flush=True)
     if not options.megabits:
         print("Values are the GB/s that one core sends while receiving at the same rate.")
-        return
-
-    names = list(results[options.groups[0]])
-    rows = [f"| replica groups | {' | '.join(names)} |", f"|---|{'---|' * len(names)}"]
-    for groups, ratios in results.items():
-        rows.append(f"| {groups} | {' | '.join(f'{ratios[name]:.2f}' for name in names)} |")
-    table = "\n".join(rows)
-    print(table)
-    keep("exchange", options.keep, {"megabits": options.megabits, "ratios": results}, {"table": table})
 
 
 if __name__ == "__main__":
