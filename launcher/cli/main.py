@@ -18,7 +18,14 @@ from typing import Annotated
 
 import typer
 
-from launcher.cli import core_commands, debugging_commands, management_commands, setup_commands
+from launcher.cli import (
+    core_commands,
+    debugging_commands,
+    management_commands,
+    optional_commands,
+    setup_commands,
+    trial_commands,
+)
 from launcher.cli.arguments import echo
 from launcher.cli.options import WORKFLOW, GroupedCommands
 from launcher.cli.profile_defaults import profile_defaults
@@ -26,19 +33,31 @@ from launcher.common.errors import KitError, UsageError
 from launcher.common.files import owner_hint
 
 #: The backspace keeps click from wrapping the lines that follow it.
-HELP = "Fault-tolerant pretraining on Slurm with torchft and torchtitan.\n\n\b\n" + "\n".join(WORKFLOW)
+HELP = (
+    "Fault-tolerant pretraining on Slurm with torchft and torchtitan.\n\n"
+    "These commands start the lighthouse, train with two replica groups, follow their quorum, take one of their nodes "
+    "down and return it, and chart the recovery in Weights & Biases. Run `scontrol` in a second shell, with a node "
+    "that the monitor lists.\n\n\b\n" + "\n".join(WORKFLOW)
+)
 
 app = typer.Typer(
     name="launcher",
     cls=GroupedCommands,
     help=HELP,
-    epilog="The manual is in docs/. Run `launcher init docs` to copy it to the current directory.",
+    epilog="The manual starts at docs/README.md. Run `launcher init docs` to copy it to the current directory.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings={"max_content_width": 120, "help_option_names": ["-h", "--help"]},
 )
-for section in (core_commands, setup_commands, management_commands, debugging_commands):
+for section in (
+    core_commands,
+    setup_commands,
+    management_commands,
+    debugging_commands,
+    trial_commands,
+    optional_commands,
+):
     app.add_typer(section.app)
 
 

@@ -294,7 +294,7 @@ def test_gpu_check_time_limits_match_help_and_manual() -> None:
     assert total_seconds(DEFAULT_CHECKS) == 16 * 60
     full = f"{math.ceil(total_seconds(ALL_CHECKS) / 60)} minutes"
     manual = (REPOSITORY / "docs/reference/compatibility.md").read_text()
-    for text in (manual, (REPOSITORY / "launcher/cli/setup_commands.py").read_text()):
+    for text in (manual, (REPOSITORY / "launcher/cli/trial_commands.py").read_text()):
         assert "at most 16 minutes" in text
         assert full in text
     rows = re.findall(r"(?m)^\| `(\w+)` \| (Yes )?\|", manual)
