@@ -116,14 +116,15 @@ def test_one_group_gains_a_tenth_of_a_percent_only_where_the_manual_offers_it(no
     assert (lost_time.replica_group_loss(run) - lost_time.one_group_loss(run) > 0.001) is is_cheapest
 
 
-@pytest.mark.parametrize("team", [0, 1])
-def test_saves_of_the_commands_for_large_runs_cost_under_a_tenth_of_a_percent(team):
+@pytest.mark.parametrize("model", ["8B", "70B"])
+def test_saves_at_the_advised_intervals_of_large_runs_cost_under_a_tenth_of_a_percent(model):
     page = (REPOSITORY / "docs" / "guides" / "long-runs.md").read_text()
-    interval = re.findall(r"sbatch .* --checkpoint.interval (\d+)", page)[team]
-    flags = re.findall(r"need\.py (--.*)", page)[team]
+    [(interval, flags)] = re.findall(rf"(?m)^\| {model} on .* \| (\d+) \|.*\| `(--.*)` \|$", page)
     assert flags.endswith(f"--interval {interval}")
-    _, saves, _, _ = read_percentages(run_script("--split", *flags.split()).stdout, ("fixed", "elastic")[team])
-    assert 0 < saves < 0.1
+    output = run_script("--split", *flags.split()).stdout
+    for batch in ("fixed", "elastic"):
+        _, saves, _, _ = read_percentages(output, batch)
+        assert 0 < saves < 0.1
 
 
 def test_replica_groups_pay_for_each_save_and_plan_once_per_time_limit():
