@@ -1,1 +1,1 @@
-"""Convert text to token files and read training samples from them."""
+"""Read training samples from token files, which `launcher.assets` creates."""
