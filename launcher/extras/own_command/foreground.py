@@ -27,7 +27,8 @@ from launcher.node.launch_spec import LaunchSpec, command_identity
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.job_requeue import JobRequeue, retry_while_unreachable
-from launcher.replica_group.leave_requests import LAST_TO_LEAVE, LeaveRequests
+from launcher.replica_group.leave_decision import LAST_TO_LEAVE, Departure, Stop, earliest_departure
+from launcher.replica_group.leave_requests import LeaveRequests
 from launcher.replica_group.restart_policy import load_failures
 
 #: An exit within this time after a signal is attributed to that signal. The sender then decides what happens next.
@@ -72,12 +73,12 @@ class SignalForwarder(LeaveRequests):
         """Stop forwarding, and forget a signal that is too old to have caused the exit."""
         self._command = None
         if time.monotonic() - self._last_signal_at > SIGNAL_EXIT_WINDOW_SECONDS:
-            self.stop_signal = None
+            self.add(Stop(None))
 
     def _forward_signal(self, number: int, frame: FrameType | None) -> None:
         if self._command is None:
             raise SystemExit(128 + number)
-        self.stop_signal = signal.Signals(number)
+        self.add(Stop(signal.Signals(number)))
         self._last_signal_at = time.monotonic()
         threading.Thread(target=self._command.forward_signal, args=(number,), daemon=True).start()
 
@@ -85,7 +86,7 @@ class SignalForwarder(LeaveRequests):
         if self.run_is_cancelled:
             return CANCELLED_REASON
         will_requeue = self._requeue_at_limit and self._requeue.is_possible
-        if will_requeue and time.monotonic() > self._leave_at:
+        if will_requeue and time.monotonic() > earliest_departure(self.received):
             return TIME_IS_UP
         return ""
 
@@ -99,11 +100,12 @@ class SignalForwarder(LeaveRequests):
         remaining = end - time.time()
         short_job_notice = min(2 * MIN_LEAVE_SECONDS, remaining / 2)
         longest_notice = max(MAX_SAVE_FRACTION * remaining, short_job_notice)
-        self._notice_seconds = min(self._notice_seconds, longest_notice)
-        time.sleep(max(0.0, end - time.time() - self._notice_seconds))
+        notice = min(self._timing.notice, longest_notice)
+        self._timing = replace(self._timing, notice=notice)
+        time.sleep(max(0.0, end - time.time() - notice))
 
-        seconds_to_leave = max(MIN_LEAVE_SECONDS, self._notice_seconds / 2)
-        self._leave_at = time.monotonic() + max(0.0, self._notice_seconds - seconds_to_leave)
+        seconds_to_leave = max(MIN_LEAVE_SECONDS, notice / 2)
+        self.add(Departure(leave_at=time.monotonic() + max(0.0, notice - seconds_to_leave)))
 
 
 class ForegroundWorkload(PlainCommandWorkload):

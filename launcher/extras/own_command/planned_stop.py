@@ -24,6 +24,7 @@ from launcher.node.task_context import TaskContext
 from launcher.replica_group.attempt import Attempt
 from launcher.replica_group.job_requeue import JobRequeue
 from launcher.replica_group.launcher_loop import exit_if_signaled
+from launcher.replica_group.leave_decision import Stop
 from launcher.replica_group.outcomes import REQUEUE_EXIT_CODE, TaskExit
 
 #: Signals by which Slurm or a job script announces the time limit.
@@ -66,7 +67,7 @@ class StopDetector:
 
         status = self._job.status()
         if status and not status.is_running:  # Slurm is ending the job, and may have signaled only its steps.
-            requests.stop_signal = signal.SIGTERM
+            requests.add(Stop(signal.SIGTERM))
             return exit_if_signaled(attempt, failure)
         if status and status.is_preempted:
             return self._stop_as_planned(attempt, PREEMPTED)

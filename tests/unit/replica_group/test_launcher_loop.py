@@ -657,7 +657,7 @@ def test_command_near_time_limit_leaves_after_next_checkpoint(
 ) -> None:
     fake_run.on("squeue", out="2099-01-01T00:00:00\n")
     monkeypatch.setattr(
-        "launcher.replica_group.leave_requests.leave_delay_fraction", lambda replica: 1e9
+        "launcher.replica_group.leave_decision.leave_delay_fraction", lambda replica: 1e9
     )  # The time limit itself is far away.
     monkeypatch.setattr(workloads, "SAVE_REQUEST_TIMEOUT_SECONDS", 0.0)  # These ranks do not support save requests.
     run.rank_log_dir(1, 1).mkdir(parents=True)

@@ -14,16 +14,16 @@ import psutil
 import pytest
 
 from launcher.common.protocol.exit_causes import CANCELLED_REASON, MOVES, TIME_IS_UP
+from launcher.common.protocol.leave_order import leave_delay_fraction
 from launcher.common.system import wait_until
-from launcher.replica_group.leave_requests import (
+from launcher.replica_group.leave_decision import (
     CANCEL_TIMEOUT_SECONDS,
     LEAVE_TIMEOUT_SECONDS,
     SIGTERM_GRACE_SECONDS,
-    LeaveRequests,
-    leave_delay_fraction,
-    listen_for_preemption,
-    prevent_restart_after_preemption,
+    Cancellation,
+    Departure,
 )
+from launcher.replica_group.leave_requests import LeaveRequests, listen_for_preemption, prevent_restart_after_preemption
 from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
@@ -70,14 +70,14 @@ def test_signal_sent_to_launcher_determines_group_leave_reason_and_timeout(
 
 
 def test_run_cancellation_sets_leave_reason_and_cancel_timeout(leave_requests: LeaveRequests) -> None:
-    leave_requests.run_is_cancelled = True
+    leave_requests.add(Cancellation())
     assert (leave_requests.leave_reason(), leave_requests.leave_timeout()) == (CANCELLED_REASON, CANCEL_TIMEOUT_SECONDS)
 
 
 def test_earlier_time_limit_notice_gives_longer_leave_timeout() -> None:
     for replica, notice, timeout in ((0, 600.0, 540.0), (1, 600.0, LEAVE_TIMEOUT_SECONDS), (1, 3600.0, 1440.0)):
         requests = LeaveRequests(leave_slot=replica, notice=notice, query_end_time=no_time_limit)
-        requests._leave_at = 0.0
+        requests.add(Departure(leave_at=0.0))
         assert requests.leave_timeout() == pytest.approx(timeout)
 
 
@@ -86,6 +86,22 @@ def test_launcher_exits_immediately_on_sigterm_if_no_ranks_are_running(leave_req
     with pytest.raises(SystemExit) as stop:
         signal.raise_signal(signal.SIGTERM)
     assert stop.value.code == 128 + signal.SIGTERM
+
+
+def test_task_that_leaves_before_scancel_replies_and_then_waits_for_the_signal(leave_requests: LeaveRequests) -> None:
+    replies = []
+
+    def scale_down() -> None:
+        replies.append(leave_requests.leave_before_scancel())
+        os.kill(os.getpid(), signal.SIGINT)
+
+    thread = threading.Thread(target=scale_down)
+    thread.start()
+    assert wait_until(lambda: leave_requests.leave_reason() == "SIGTERM", 10.0)
+    assert not replies
+    leave_requests.wait_for_expected_scancel()
+    assert (replies, leave_requests.stop_signal) == ([True], signal.SIGINT)
+    thread.join(10.0)
 
 
 def test_time_limit_leave_order_has_even_groups_first_then_group_0_then_odd_groups() -> None:

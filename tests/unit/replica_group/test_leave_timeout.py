@@ -10,6 +10,7 @@ from launcher.common.events.event_types import CheckpointEvent, LeaveEvent, Resi
 from launcher.jobs.runs import record_user_event
 from launcher.replica_group import attempt as attempt_module
 from launcher.replica_group.attempt import Attempt
+from launcher.replica_group.leave_decision import Cancellation
 from launcher.replica_group.leave_requests import LeaveRequests
 from launcher.run.directory import Outputs
 from tests.support.runs import MANIFEST
@@ -33,7 +34,7 @@ def test_cancelled_ranks_get_another_day_only_if_their_latest_save_fails(
     run.create(replace(MANIFEST, saves=True))
     context = SimpleNamespace(run=run, manifest=run.manifest(), replica=1, nodes=["worker-1", "worker-2"])
     requests = LeaveRequests(leave_slot=1, notice=0.0, query_end_time=lambda: None)
-    requests.run_is_cancelled = True
+    requests.add(Cancellation())
     workload = SimpleNamespace(try_signal_leave=lambda attempt, seconds: True)
     Attempt(context, 1, workload, requests).record_event(CheckpointEvent(step=100, problem=FAILED))
     attempt = Attempt(context, 2, workload, requests)
