@@ -158,8 +158,8 @@ def _describe_duplicates(indexes: Sequence[document_index.DocumentIndex]) -> Ite
         return
     duplicates = overlap.find_duplicates(indexes)
     if duplicates.is_significant:
+        files = " and ".join(dict.fromkeys(path.stem for path in duplicates.example))
         yield (
             f"of {duplicates.num_checked:,} sampled documents, {duplicates.num_matches:,} occur more than once (for "
-            f"example, in {duplicates.example[0].stem} and {duplicates.example[1].stem}), so the model reads them "
-            "more often than the others"
+            f"example, in {files}), so the model reads them more often than the others"
         )

@@ -6,6 +6,8 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.data.mix import VALIDATION_SAMPLES_KEY
+from launcher.jobs import run_table
+from launcher.jobs.run_checkpoints import find_checkpoint
 from tests.support import resumes
 from tests.support.resumes import submit
 
@@ -49,3 +51,11 @@ def test_scoring_without_weights_or_data_gets_one_error():
     submit().save(20)
     with pytest.raises(UsageError, match=r"^[^\n]*missing[^\n]*--validation\.dataset[^\n]*$"):
         submit(SCORE, "--validation.dataset=missing", resume="tft-1")
+
+
+def test_list_and_export_name_the_checkpoint_that_a_run_scored():
+    checkpoint = submit().save(20)
+    scored = submit(SCORE, "--validation.dataset=b", resume="tft-1").run
+    assert run_table._describe_parent(scored) == "tft-1 step 20"
+    with pytest.raises(UsageError, match=f"it only scored {checkpoint.absolute()}"):
+        find_checkpoint(scored)
