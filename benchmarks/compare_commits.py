@@ -57,7 +57,8 @@ def start_trainer(checkout: Path, system: str, groups: int) -> Iterator[Callable
     with subprocess.Popen(argv, cwd=checkout, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
 
         def train_step() -> float:
-            assert process.stdin and process.stdout
+            assert process.stdin
+            assert process.stdout
             process.stdin.write(b"\n")
             process.stdin.flush()
             return round(float(process.stdout.readline()), 3)
