@@ -1,8 +1,8 @@
 """Count false alarms while training on overloaded CPUs.
 
-    python -m benchmarks.false_alarms [--minutes 30] [--burners-per-core 2] [--changing] [--keep MACHINE]
+    python -m benchmarks.false_alarms [--minutes 60] [--groups 4] [--burners-per-core 2] [--changing] [--keep MACHINE]
 
-Two replica groups train in a sandbox with the default timeouts while other processes oversubscribe every core. No
+Replica groups train in a sandbox with the default timeouts while other processes oversubscribe every core. No
 failure is injected, so each of these is a false alarm: a group left out of a quorum, a drop-out, a failed commit, a
 guardian order or requeue, a restart, or a reported slowdown. Requires root.
 
@@ -23,6 +23,8 @@ from benchmarks.support.arena import Arena, Training
 from benchmarks.support.results import keep
 from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
+#: Ranks per group, each of which computes one sample per step.
+RANKS = 2
 #: The mean interval between changes of the load.
 LOAD_CHANGE_SECONDS = 60.0
 #: Also ends if the benchmark is killed.
@@ -34,7 +36,6 @@ def train_under_load(training: Training, seconds: float, burners: int, seed: int
 
     With a ``seed``, the number of busy processes varies randomly between zero and ``burners``.
     """
-    training.wait_for_steps(2)
     before = training.state.step
 
     rng = random.Random(seed)  # noqa: S311
@@ -98,19 +99,20 @@ def set_load(busy: list[subprocess.Popen[bytes]], count: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--minutes", type=float, default=30.0)
+    parser.add_argument("--minutes", type=float, default=60.0)
+    parser.add_argument("--groups", type=int, default=4)
     parser.add_argument("--burners-per-core", type=int, default=2)
     parser.add_argument("--changing", action="store_true", help="vary the load over time")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     burners = options.burners_per_core * (os.cpu_count() or 1)
-    settings = {"TFT_RANKS_PER_NODE": "2"}
+    flags = f"--training.steps=1000000 --training.global_batch_size={RANKS * options.groups}"
     if options.changing:
-        settings["TFT_EXTRA_ARGS"] = (
-            "--training.steps=1000000 --experimental.custom_import=benchmarks.workloads.like_a_gpu"
-        )
-    with Arena(nodes=3) as arena, arena.lighthouse(), arena.run(2, settings) as training:
+        flags += " --experimental.custom_import=benchmarks.workloads.like_a_gpu"
+    settings = {"TFT_RANKS_PER_NODE": str(RANKS), "TFT_EXTRA_ARGS": flags}
+    with Arena(nodes=options.groups + 1) as arena, arena.lighthouse(), arena.run(options.groups, settings) as training:
+        training.wait_for_steps(options.groups)
         result = train_under_load(training, 60 * options.minutes, burners, 1 if options.changing else None)
 
     rows = ["| metric | value |", "|---|---|", *(f"| {k} | {v:g} |" for k, v in result.items())]
