@@ -233,11 +233,11 @@ def test_debug_server_sets_buffer_size_variable_of_each_torch_version_and_does_n
         delattr(_distributed_c10d, name)
     with serve_debug_requests():
         assert [name for name in os.environ if name.endswith("_BUFFER_SIZE")] == ["{size}"]
+        assert os.path.exists("{tmp_path}/0"), "the debug server did not create its socket"
     """
     environment = {**os.environ, "TFT_SOCKETS": str(tmp_path), "RANK": "0"}
     command = [sys.executable, "-c", textwrap.dedent(code)]
     subprocess.run(command, cwd=REPOSITORY, env=environment, check=True, timeout=60)
-    assert (tmp_path / "0").is_socket(), "the debug server did not create its socket"
 
 
 def test_nccl_flight_recorder_query_selects_gpu_of_rank(tmp_path: Path) -> None:

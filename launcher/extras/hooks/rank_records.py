@@ -79,7 +79,9 @@ def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
     with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix="tft-ranks-", dir=parent) as folder:
         stack.enter_context(serve_debug_requests({"TFT_SOCKETS": folder, "RANK": "socket"}))
         wait_for_server(f"{folder}/socket")
-        return f"/proc/{os.getpid()}/fd/{os.open(f'{folder}/socket', os.O_PATH)}"
+        descriptor = os.open(f"{folder}/socket", os.O_PATH)
+        stack.callback(os.close, descriptor)  # No new request may arrive while the server stops.
+        return f"/proc/{os.getpid()}/fd/{descriptor}"
     return ""
 
 
