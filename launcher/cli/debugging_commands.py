@@ -60,7 +60,7 @@ def text(
     from launcher.cli.step_samples import print_step_samples
     from launcher.data import preview
 
-    if dataset := preview.find_dataset(run, outputs / "assets"):
+    if dataset := preview.find_dataset(run, DEFAULT_OUTPUTS / "assets"):
         for line in preview.preview_lines(dataset):
             echo(line)
         return
