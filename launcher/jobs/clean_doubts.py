@@ -15,7 +15,7 @@ from launcher.common.files import exists_in_listing
 from launcher.common.output import format_names
 from launcher.common.project_paths import clone_root
 from launcher.common.protocol.exit_causes import Cause
-from launcher.preflight.saved_run import find_latest_successor
+from launcher.preflight.saved_run import Successors
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from launcher.slurm.run_jobs import JobTag, RunJobs
@@ -65,7 +65,7 @@ def query_unstarted_jobs(outputs: Outputs, active: Sequence[RunDir], slurm: Slur
     return UnstartedJobs(suspects, others)
 
 
-def describe_rollback_doubt(run: RunDir, outputs: Outputs, *, is_named: bool) -> str:
+def describe_rollback_doubt(run: RunDir, successors: Successors, *, is_named: bool) -> str:
     """Return why the user may still roll an ended run back, or "". A user also cancels a run in order to do that."""
     if exists_in_listing(run.finished):
         return ""
@@ -75,7 +75,7 @@ def describe_rollback_doubt(run: RunDir, outputs: Outputs, *, is_named: bool) ->
         doubt = "the run is unfinished, and no later run has saved a later step; name the run to delete it"
     else:
         return ""
-    successor, successor_step = find_latest_successor(outputs, run.name) or (None, 0)
+    successor, successor_step = successors.find_latest(run.name) or (None, 0)
     is_overtaken = successor_step > max(dict(list_checkpoints(run.checkpoints)), default=0)
     return "" if successor and is_overtaken and not _has_diverged(successor) else doubt
 

@@ -14,7 +14,7 @@ from launcher.common.system import Echo
 from launcher.data.identity import Dataset, inspect_dataset
 from launcher.data.mix import MixEntry, parse_mix, parse_validation_sets
 from launcher.jobs.runs import active_runs
-from launcher.preflight.saved_run import SavedRun, find_latest_successor
+from launcher.preflight.saved_run import SavedRun, Successors
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 
@@ -65,9 +65,8 @@ def _require_no_stopped_reader(outputs: Outputs, echo: Echo, folder: Path, chang
     """Protect the sample order of stopped runs."""
     inspect = cache(_identify)
     readers = [run for run in outputs.runs() if _would_lose_sample_order(run, changed, inspect)]
-    unfinished = [
-        run.name for run in readers if not (run.finished.exists() or find_latest_successor(outputs, run.name))
-    ]
+    successors = Successors(outputs)
+    unfinished = [run.name for run in readers if not (run.finished.exists() or successors.find_latest(run.name))]
     if unfinished:
         raise UsageError(
             f"changing {folder} would destroy the sample order that a resume of {', '.join(unfinished)} needs: "
