@@ -58,7 +58,8 @@ def main() -> int:
         return 0
     print(
         f"error: this would change {environment.name}, which is in use by {format_names(each.name for each in runs)}. "
-        f"Try again later, use a second clone, or first stop each run with `{LAUNCHER} cancel RUN`",
+        "Try again when no run is running or queued, use a second clone, or first stop each run with "
+        f"`{LAUNCHER} cancel RUN`",
         file=sys.stderr,
     )
     return IN_USE_EXIT_CODE

@@ -169,6 +169,23 @@ def test_make_setup_replaces_the_packages_of_recipes(clone, has_packages, guard_
     assert (clone / ".env/recipes/.installed").exists() is succeeds
 
 
+def test_make_setup_adds_the_packages_of_recipes_during_a_run_that_cannot_have_used_them(clone):
+    write_script(
+        clone / ".env/bin/python",
+        """case $* in
+        *environment_guard) exit 3 ;;
+        *--dry-run*) exit 1 ;;
+        *--no-deps\\ --target*) mkdir .env/recipes.new ;;
+        esac""",
+    )
+    shutil.rmtree(clone / ".env/recipes", ignore_errors=True)
+
+    result = make(clone, "setup")
+
+    assert result.returncode == 0, result.stderr
+    assert (clone / ".env/recipes/.installed").exists()
+
+
 def test_make_setup_finds_a_python_that_pyenv_hides_inside_the_clone(clone):
     (clone / ".python-version").write_text("3.13\n")
     for name in ("python3", "python3.13", "python3.11"):
