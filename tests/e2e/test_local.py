@@ -83,6 +83,43 @@ def test_local_run_recovers_from_drill_and_saves_on_ctrl_c(shell: Workspace, tra
     assert sum(hash_counts) > len(hashes_by_step), "no step has hashes from both groups"
 
 
+#: Rank 1 does not exit on SIGTERM, as inside NCCL's initialization, and rank 0 has not come that far.
+STUCK_START = """
+import os, pathlib, time
+from launcher.train import rank
+
+install_handler = rank.StopRequest.__init__
+
+def block(self):
+    if os.environ["RANK"] == "1":
+        install_handler(self)
+    pathlib.Path({folder!r}, "started." + os.environ["RANK"]).touch()
+    time.sleep(300)
+
+rank.StopRequest.__init__ = block
+"""
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_cancel_during_the_start_does_not_wait_for_a_blocked_rank(shell: Workspace, tmp_path: Path) -> None:
+    (tmp_path / "stuck_start.py").write_text(STUCK_START.format(folder=str(tmp_path)))
+    shell = shell.with_env({"TFT_RANKS_PER_NODE": "2", "PYTHONPATH": str(tmp_path)})
+    flags = ("--", "--experimental.custom_import=stuck_start", "--model.flavor=debugmodel", "--checkpoint.enable")
+    terminal = Terminal(shell, tmp_path / "terminal", "configs/debug-cpu.toml", "--replicas=1", *flags)
+    try:
+        run = terminal.run()
+        eventually(lambda: len(list(tmp_path.glob("started.*"))) == 2, 120, "both ranks have started")
+
+        shell.launcher("cancel", run.name, timeout=90)
+
+        terminal.wait_for_exit(60)
+        eventually(lambda: not processes_mentioning(run.name), 20, "no process is left")
+        assert "cancelled by" in shell.launcher("monitor", run.name, "--once", code=3)
+    finally:
+        terminal.process.kill()
+
+
 @pytest.mark.release
 @pytest.mark.timeout(400)
 def test_run_uploaded_after_storage_outage_resumes_from_bucket_with_same_weights(

@@ -16,6 +16,7 @@ from launcher.run.directory import Outputs
 from tests.support.runs import MANIFEST
 
 SAVED, FAILED = "", "Input/output error"
+TIMED_OUT, LEFT_EARLY = "the ranks did not leave in time", "a rank left while the others were still starting"
 
 
 @pytest.mark.parametrize(
@@ -71,7 +72,30 @@ def test_only_group_may_finish_its_save_when_it_moves(tmp_path, monkeypatch, gro
     assert seconds_until_killed(attempt, monkeypatch) / 60 == pytest.approx(minutes, abs=1)
 
 
-def seconds_until_killed(attempt, monkeypatch, disk_error=None):
+@pytest.mark.parametrize(
+    ("script", "event", "minutes", "reason"),
+    [
+        pytest.param("", LeaveEvent(step=0), 2, LEFT_EARLY, id="during the start"),
+        pytest.param("", LeaveEvent(step=0, is_last=True), 63, TIMED_OUT, id="the last group may save local steps"),
+        pytest.param("", LeaveEvent(step=9), 63, TIMED_OUT, id="after a step"),
+        pytest.param("train.py", LeaveEvent(step=0), 63, TIMED_OUT, id="another rank of a script may be saving"),
+    ],
+)
+def test_cancelled_ranks_do_not_wait_for_one_that_left_during_the_start(
+    tmp_path, monkeypatch, script, event, minutes, reason
+):
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, saves=True, script=script))
+    context = SimpleNamespace(run=run, manifest=run.manifest(), replica=0, nodes=["worker-1"])
+    requests = LeaveRequests(leave_slot=0, notice=0.0, query_end_time=lambda: None)
+    requests.add(Cancellation())
+    attempt = Attempt(context, 1, SimpleNamespace(try_signal_leave=lambda attempt, seconds: True), requests)
+    attempt.record_event(event)
+
+    assert seconds_until_killed(attempt, monkeypatch, reason=reason) / 60 == minutes
+
+
+def seconds_until_killed(attempt, monkeypatch, disk_error=None, reason=TIMED_OUT):
     now = 0.0
 
     def keep_running(seconds):
@@ -84,5 +108,5 @@ def seconds_until_killed(attempt, monkeypatch, disk_error=None):
 
     failure = attempt._supervise(SimpleNamespace(is_fenced=False, restart_requested=False))
 
-    assert failure.reason == "the ranks did not leave in time"
+    assert failure.reason == reason
     return now
