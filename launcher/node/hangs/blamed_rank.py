@@ -38,7 +38,9 @@ CROSS_REPLICA_PREFIX = "other groups "
 #: The launcher's source directory, which is the same on all nodes.
 LAUNCHER_SOURCE_DIR = f"{Path(__file__).parents[2]}/"
 #: The paths of the built-in trainer's code that waits for other ranks without a Python frame of torch.
-COMMUNICATION_CODE = (f"{LAUNCHER_SOURCE_DIR}train/exchange/", f"{LAUNCHER_SOURCE_DIR}train/quorum/message_sum.py")
+COMMUNICATION_CODE = tuple(
+    f"{LAUNCHER_SOURCE_DIR}train/{path}" for path in ("exchange/", "quorum/collectives.py", "quorum/message_sum.py")
+)
 #: `RankSnapshot.trouble` of a rank that does not respond for an unknown reason. Its node may just be busy.
 UNRESPONSIVE = "does not answer"
 #: `RankSnapshot.trouble` of a rank whose process has exited.

@@ -15,7 +15,7 @@ from torchtitan.tools.utils import device_type
 
 from launcher.config.config_type import JobConfig
 from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
-from launcher.train.runtime.flight_recorder import preserve_dump_settings
+from launcher.train.runtime.flight_recorder import preserve_recorder_settings
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
@@ -25,7 +25,7 @@ def init_parallel_dims(config: JobConfig) -> ParallelDims:
     """
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
-    with preserve_dump_settings():
+    with preserve_recorder_settings(device_type):
         utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
 
     parallelism = config.parallelism

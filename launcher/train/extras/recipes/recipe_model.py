@@ -26,7 +26,7 @@ from launcher.data import mix
 from launcher.train.extras.recipes import hf_weights
 from launcher.train.models.replica_model import ReplicaModel
 from launcher.train.models.weight_init import init_weights
-from launcher.train.runtime.flight_recorder import preserve_dump_settings
+from launcher.train.runtime.flight_recorder import preserve_recorder_settings
 
 #: Buffer with the number of tokens routed to each expert. The trainer sums it over all replica groups.
 EXPERT_TOKENS_SUFFIX = ".tokens_per_expert_E"
@@ -188,7 +188,7 @@ def _create_engine(config: JobConfig, local_rank: int) -> TrainingEngine:
     os.environ["LOCAL_RANK"] = str(local_rank)  # torchtitan reads it
     device_module.set_device(get_local_device())
     # On GPUs the engine would initialize only NCCL, but the trainer also reduces CPU tensors.
-    with preserve_dump_settings():
+    with preserve_recorder_settings(device_type):
         init_distributed(recipe.comm, enable_cpu_backend=device_type != "cpu", base_folder=folder)
     engine = TrainingEngine(
         recipe, model_config=recipe.model, precision=recipe.precision, max_num_documents=None, output_dir=folder

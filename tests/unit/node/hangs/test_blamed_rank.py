@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from launcher.node.hangs.blamed_rank import (
     CROSS_REPLICA_PREFIX,
+    LAUNCHER_SOURCE_DIR,
     NCCL_SUFFIX,
     CollectiveCall,
     RankFault,
@@ -151,6 +152,13 @@ def test_rank_outside_distributed_code_is_blamed_without_flight_recorder() -> No
         TRAIN_FRAME,
     ]
     blame = find_culprit([RankSnapshot(rank=0, stack=waiting), RankSnapshot(rank=1, stack=[LOSS_FRAME, TRAIN_FRAME])])
+    assert blame is not None
+    assert blame.message == "rank 1 keeps the others waiting; it is in my_loss.py:40"
+
+
+def test_rank_that_waits_in_the_commit_vote_is_not_blamed_without_flight_recorder() -> None:
+    vote = StackFrame(file=f"{LAUNCHER_SOURCE_DIR}train/quorum/collectives.py", line=87, function="<lambda>")
+    blame = find_culprit([RankSnapshot(rank=0, stack=[vote]), RankSnapshot(rank=1, stack=[LOSS_FRAME, TRAIN_FRAME])])
     assert blame is not None
     assert blame.message == "rank 1 keeps the others waiting; it is in my_loss.py:40"
 
