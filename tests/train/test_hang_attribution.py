@@ -80,6 +80,23 @@ def test_find_culprit_locates_rank_that_hangs_in_c_with_gil(tmp_path: Path) -> N
     assert culprit_message(tmp_path, script, expected) == f"{expected}; it is in my_train.py:5"
 
 
+def test_slow_rank_is_identified(tmp_path: Path) -> None:
+    script = """\
+    import time, torch, torch.distributed as dist
+    dist.init_process_group("gloo")
+    while True:
+        time.sleep(0.5 * dist.get_rank())
+        dist.all_reduce(torch.ones(4))
+    """
+
+    def slow_ranks() -> list[int]:
+        blame = blamed_rank.detect_slow_rank(inspect_all_ranks(nodes, with_stacks=False))
+        return [rank.rank for rank in blame.ranks] if blame else []
+
+    with run_ranks(tmp_path, script, ranks=2) as nodes:
+        assert wait_until(lambda: slow_ranks() == [1], 90)
+
+
 def test_profile_is_written_to_directory_with_special_characters(tmp_path: Path, hostile_dir: Path) -> None:
     with run_ranks(tmp_path, "import time; time.sleep(600)", ranks=1) as nodes:
         path = hostile_dir / "profile.json"
