@@ -128,10 +128,11 @@ def requirements_to_install(requirements: str) -> list[str]:
     """
     found = []
     for line in requirements.splitlines():
-        name = re.split(r"[=<>]", line)[0].strip()
+        requirement = line.partition("#")[0].strip()
+        name = re.split(r"[=<>]", requirement)[0]
         if name in REQUIRED_PACKAGES.values():
             # pip accepts 0.2.2+git… for ==0.2.2, but not for ===0.2.2.
-            exact = line.strip().replace("==", "===") if name in PINNED_PACKAGES else line.strip()
+            exact = requirement.replace("==", "===") if name in PINNED_PACKAGES else requirement
             found.append(name if installed_version(name) and name not in PINNED_PACKAGES else exact)
     return found
 

@@ -24,6 +24,8 @@ from tests.support.workspace import Terminal, Workspace
 
 #: The directory in which `make test-all` installs Apptainer.
 APPTAINER = REPOSITORY / ".env" / "apptainer" / "bin"
+#: What the tests' environment needs inside an image. The image has its own copy of a Python in /usr.
+HOST_PATHS = ",".join(sorted({str(REPOSITORY), sys.prefix, sys.base_prefix} - {"/usr"}))
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +112,7 @@ def test_replica_groups_train_and_recover_in_apptainer_image(
     settings = {
         "PATH": shell.env["PATH"],
         "APPTAINER_USERNS": shell.env["APPTAINER_USERNS"],
-        "APPTAINER_BIND": f"{REPOSITORY},{sys.prefix}",
+        "APPTAINER_BIND": HOST_PATHS,
         "TFT_CONTAINER": str(image_dir),
     }
     with start_run(cluster.with_env(settings), sandbox, submit=["--", "--training.steps=5000"]) as live_run:
@@ -130,7 +132,7 @@ def test_job_script_selects_image_python_if_it_has_torchft_then_host_venv_and_ot
 
     def selected_python(environment: Path, code: int = 0) -> str:
         settings = {"TFT_ENV": str(environment), "TFT_CONTAINER": str(image_dir)}
-        job_settings = {"SLURM_SUBMIT_DIR": str(tmp_path), "APPTAINER_BIND": str(REPOSITORY)}
+        job_settings = {"SLURM_SUBMIT_DIR": str(tmp_path), "APPTAINER_BIND": HOST_PATHS}
         output = shell.with_env({**settings, **job_settings}).sh(
             "bash", "-c", f"source {REPOSITORY}/slurm/common.sh; tft_mode=replica; tft_python", code=code
         )

@@ -55,7 +55,10 @@ def build_image(root: Path) -> Path:
     for program in programs:
         shutil.copy(program, root / "usr/bin")
     (root / "usr/bin/python3").symlink_to(version)
-    for library in _system_libraries([*programs, *modules.rglob("*.so*")], root):
+    libraries = _system_libraries([*programs, *modules.rglob("*.so*")], root)
+    # conda's Python has its own OpenSSL, which only the original extension modules find. It replaces the system's.
+    own_libraries = _system_libraries([*Path(sys.base_prefix, "lib", version).glob("lib-dynload/*.so")], root)
+    for library in [*libraries, *own_libraries]:
         is_loader = library.name.startswith("ld-")  # Programs refer to the loader by its absolute path.
         destination = root / library.relative_to("/") if is_loader else root / "usr/lib" / library.name
         destination.parent.mkdir(exist_ok=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from packaging.requirements import Requirement
 
 from launcher.common import torchft_builds
 from launcher.node import image_setup
@@ -87,5 +88,6 @@ def test_every_package_required_in_container_image_is_in_requirements_txt() -> N
     requirements = (Path(image_setup.__file__).parents[2] / "requirements.txt").read_text()
     patch = pytest.MonkeyPatch()
     patch.setattr(image_setup, "installed_version", lambda name: "")
-    assert len(image_setup.requirements_to_install(requirements)) == len(image_setup.REQUIRED_PACKAGES)
+    names = {Requirement(text).name for text in image_setup.requirements_to_install(requirements)}
+    assert names == set(image_setup.REQUIRED_PACKAGES.values())
     patch.undo()
