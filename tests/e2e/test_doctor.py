@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
+#: Matches the installed torch, whose build may be missing from its metadata.
+TORCH = rf"torch {re.escape(version('torch'))}(?:\+\w+)?"
 
 
 @pytest.fixture
@@ -44,7 +47,7 @@ def test_doctor_deep_passes_on_healthy_cluster(shell: Workspace) -> None:
     output = profile_shell.launcher("doctor", f"--profile={profile}", "--deep", timeout=230)
     assert "ok       nodes: 5 of 5 are up" in output
     assert "ok       submission: Slurm would start it at" in output
-    assert len(re.findall(r"ok       worker-\d: torch 2.13.0\+cpu runs on CPU; http://127.0.0.1:", output)) == 2
+    assert len(re.findall(rf"ok       worker-\d: {TORCH} runs on CPU; http://127.0.0.1:", output)) == 2
     assert re.search(
         r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s over TCP during an all-reduce", output
     )
@@ -66,7 +69,7 @@ def test_doctor_reports_failed_node_check_and_still_measures_network(shell: Work
     finally:
         check.unlink()
     assert re.search(r"ok       training: torchrun .* my_train.py; .*/python is Python 3\.\d+ with torch 2", output)
-    assert len(re.findall(r"ok       worker-\d: torch 2.13.0\+cpu runs on CPU\n", output)) == 1
+    assert len(re.findall(rf"ok       worker-\d: {TORCH} runs on CPU\n", output)) == 1
     assert re.search(r"failed   worker-\d: slurm/node-check.sh failed: nvme0 is worn out\n +-> drain the node", output)
     assert re.search(r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s", output)
     assert not re.search("lighthouse|quorum|replica", output)
