@@ -1,6 +1,6 @@
 """The network plugin that a site names in NCCL_NET_PLUGIN stays loaded after the warm-up's communicator has ended.
 
-These tests call the plugin loader of the NCCL in ``requirements.lock``, which needs no GPU.
+These tests call the plugin loader of the oldest and the latest supported NCCL, which needs no GPU.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ from tests.support.network import host_network
 from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
+
+#: The NCCL of the oldest supported torch, and that of ``requirements.lock``.
+OLDEST_NCCL = "nvidia-nccl-cu13==2.29.7"
+LATEST_NCCL = re.search(r"(?m)^nvidia-nccl\S+", (REPOSITORY / "requirements.lock").read_text())[0]
 
 #: A plugin with one device. It supports only the calls that the loader makes.
 PLUGIN = """
@@ -42,13 +46,12 @@ assert (initialize(warm_up), finalize(warm_up), initialize(model)) == (0, 0, 0)
 """
 
 
-@pytest.fixture(scope="module")
-def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=[OLDEST_NCCL, LATEST_NCCL])
+def libraries(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """A directory with NCCL and the plugin."""
     folder = tmp_path_factory.mktemp("nccl")
-    requirement = re.search(r"(?m)^nvidia-nccl\S+", (REPOSITORY / "requirements.lock").read_text())[0]
     with host_network():
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={folder}", requirement]
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={folder}", request.param]
         subprocess.run(pip, timeout=500, check=True)
     compiler = ["gcc", "-shared", "-fPIC", "-o", folder / "libnccl-net-fabric.so", "-x", "c", "-"]
     subprocess.run(compiler, input=PLUGIN, text=True, timeout=60, check=True)
@@ -66,6 +69,7 @@ def test_communicator_after_warm_up_uses_plugin_with_variables_of_ranks(librarie
     assert selected_networks(libraries, gpu_env_defaults({}, deterministic=False)) == ["Fabric", "Fabric"]
 
 
+@pytest.mark.parametrize("libraries", [OLDEST_NCCL], indirect=True)
 def test_upstream_nccl_still_falls_back_to_sockets_after_last_communicator_ends(libraries: Path) -> None:
-    """If this fails, remove NCCL_NET_PLUGIN_REF_COUNT once no supported torch has an older NCCL."""
+    """If this fails, remove NCCL_NET_PLUGIN_REF_COUNT."""
     assert selected_networks(libraries, {}) == ["Fabric", "Socket"]

@@ -23,7 +23,7 @@ def test_hugging_face_chat_model_still_answers_correctly_after_training_and_expo
 ) -> None:
     from transformers import pipeline
 
-    hub_settings = {name: value for name, value in os.environ.items() if name.startswith("HF_")}
+    hub_settings = {name: value for name, value in os.environ.items() if name.startswith(("HF_", "SSL_CERT_"))}
     shell = workspace.with_env({**hub_settings, "TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1"})
     shell.launcher("assets", "--model", MODEL, "--weights", timeout=600)
     model = f"outputs/assets/{Path(MODEL).name}"

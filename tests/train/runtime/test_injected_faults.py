@@ -129,7 +129,9 @@ def test_rank_that_skips_collective_after_fault_injection_is_reported_as_culprit
 
         def is_named() -> bool:
             culprit = blamed_rank.find_culprit(inspect_all_ranks(ranks.parts))
-            return culprit is not None and culprit.message.startswith("rank 1 on w0 entered all_gather")
+            # The name depends on the torch version.
+            expected = ("rank 1 on w0 entered all_gather ", "rank 1 on w0 entered _all_gather_base ")
+            return culprit is not None and culprit.message.startswith(expected)
 
         assert wait_until(is_named, TIMEOUT_SECONDS)
 
