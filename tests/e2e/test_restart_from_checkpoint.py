@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 
+import psutil
 import pytest
 
 from launcher.common.events.launcher_log import read_recent_events
@@ -97,11 +98,25 @@ def test_only_group_keeps_its_module_and_survives_a_crash_in_its_last_callback(w
 
 
 def test_only_group_stops_after_an_edit_if_a_purge_has_deleted_its_copy(workspace, start):
+    """The guardian is lost at the same time, so that it cannot restore the copy."""
     terminal, run = start(1)
     (workspace.root / "mine.py").write_text(f"{MODULE}# A comment.\n")
+    children = psutil.Process(terminal.process.pid).children(recursive=True)
+    (guardian,) = (child for child in children if {"--act", run.name} <= set(child.cmdline()))
+    guardian.suspend()
     shutil.rmtree(run.modules)
+    guardian.kill()
     assert finish(terminal, run) != 0
     assert "changed since the run started: module mine" in terminal.text
+
+
+def test_only_group_keeps_its_module_after_the_guardian_has_restored_the_copy(workspace, start):
+    terminal, run = start(1)
+    (workspace.root / "mine.py").write_text(MODULE.replace("else 2", "else 1"))
+    shutil.rmtree(run.modules)
+    eventually(run.module_copy("mine").exists, 30, "the copy is restored")
+    assert finish(terminal, run) == 0, terminal.text
+    assert finding_kinds(workspace, run) == {"edit_not_applied"}
 
 
 def test_only_group_stops_at_once_after_an_edit_that_removes_a_layer(workspace, start):

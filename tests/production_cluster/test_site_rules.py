@@ -138,5 +138,5 @@ def test_new_job_never_loads_two_steps_after_scancel_inside_save_on_another_node
     cluster.wait_for_state(job, "CANCELLED")
 
     output = cluster.run("cd; python blocks.py", code=None)
-    assert re.search("(?m)^(EOFError|RuntimeError|OSError)", output), output + log.read_text()
+    assert re.search("(?m)^(EOFError|RuntimeError|OSError|_pickle.UnpicklingError)", output), output + log.read_text()
     assert not [*cluster.home.glob(".launcher-*")]
