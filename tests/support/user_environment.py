@@ -32,18 +32,18 @@ def create_torch_env(folder: Path) -> Path:
 
 
 def dependency_closure(name: str) -> set[str]:
-    """Return the names of a package and of all its transitive dependencies."""
-    names = set[str]()
-    pending = [name]
+    """Return the names of a package and of all its transitive dependencies, including those of their extras.
+
+    pip would install a missing one through the symlink of a directory that it shares, and so into `.env`.
+    """
+    visited = set[tuple[str, str]]()
+    pending = [(name, "")]
     while pending:
-        package = pending.pop()
-        if package in names:
+        package, extra = entry = pending.pop()
+        if entry in visited:
             continue
-        names.add(package)
-        requirements = map(Requirement, importlib.metadata.requires(package) or ())
-        pending += [
-            requirement.name
-            for requirement in requirements
-            if requirement.marker is None or requirement.marker.evaluate({"extra": ""})
-        ]
-    return names
+        visited.add(entry)
+        for requirement in map(Requirement, importlib.metadata.requires(package) or ()):
+            if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
+                pending += [(requirement.name, each) for each in ("", *requirement.extras)]
+    return {package for package, _ in visited}
