@@ -164,5 +164,5 @@ def test_installed_gpu_check_passes_on_simulated_gpus(
 
     shell.sh("launcher", "gpu-check", "--cluster=local", "--small", "--patience=5", timeout=840)
 
-    assert "**None of 4 checks failed**" in shell.outputs.gpu_check_report.read_text()
+    assert "**None of 5 checks failed**" in shell.outputs.gpu_check_report.read_text()
     assert not list(installation.glob("lib/python*/site-packages/outputs"))
