@@ -13,6 +13,7 @@ export PATH=$PATH:/usr/sbin:/sbin
 self=$(realpath "$0")
 dir=${NFS_CLUSTER_DIR:-${TMPDIR:-/tmp}/tft-nfs-cluster}
 SUBNET=10.77.0 # Exists only inside the cluster's network namespace.
+MAP_COUNT=1048576 # Each page of a guest's process may need a mapping on the host. Importing torch exceeds the default.
 
 fail() { echo "cluster.sh: $*" >&2 && exit 1; }
 
@@ -44,6 +45,7 @@ up() {
     for program in linux.uml exportfs mount.nfs modprobe socat slurmd slurmctld munged; do
         command -v $program >/dev/null || fail "$program is missing: see README.md"
     done
+    [ "$(sysctl -n vm.max_map_count)" -ge $MAP_COUNT ] || sysctl vm.max_map_count=$MAP_COUNT
     mkdir -m 700 "$dir" || fail "run 'cluster.sh down' first"
     mkdir -p "$dir"/{root,home/alice/kit} "$dir"/host/{log,state,etc/slurm}
     configure "$(paste -sd, <<<"$workers")"
