@@ -16,8 +16,10 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm, pytest.mark.timeout(1500)]
 
-LIMIT_MINUTES = 4
-NOTICE = 40
+LIMIT_MINUTES = 5
+#: The second wave leaves after half of this time. That must exceed the 30 s by which Slurm's signal may be early,
+#: or a group of the first wave finds no other wave training, and keeps its own limit.
+NOTICE = 70
 #: Slurm signals a task up to 30 s early, and a group finishes its step before it leaves.
 TOLERANCE = 45
 
@@ -42,8 +44,8 @@ def test_waves_restart_together_after_failures_and_extensions_but_not_after_a_lo
         def seconds_left(replica):
             return slurm.end_time(task(replica).name) - time.time()
 
-        def wait_until_halfway(replica):
-            eventually(lambda: seconds_left(replica) < 140, 60 * LIMIT_MINUTES, "100 s have passed", interval=2)
+        def train_for_a_while(replica):
+            eventually(lambda: seconds_left(replica) < 200, 60 * LIMIT_MINUTES, "100 s have passed", interval=2)
 
         def has_restarted(replica, count):
             left_at, job = departures(run, replica)[count - 1 :], task(replica)
@@ -57,7 +59,7 @@ def test_waves_restart_together_after_failures_and_extensions_but_not_after_a_lo
 
         try:
             live_run.wait_for_full_quorum()
-            wait_until_halfway(0)
+            train_for_a_while(0)
             node = task(2).node
             slurm.set_node_state(node, "DOWN", "test")
             try:
@@ -68,7 +70,7 @@ def test_waves_restart_together_after_failures_and_extensions_but_not_after_a_lo
             wait_for_restart([0, 2], 1)
             wait_for_restart([1, 3], 1)
 
-            wait_until_halfway(3)
+            train_for_a_while(3)
             slurm.requeue(task(1).name)
             wait_for_restart([0, 2], 2)
             wait_for_restart([1, 3], 2)
