@@ -28,7 +28,7 @@ share() {
 
 run_tests() {
     mount --bind "$root" "$root"
-    mount -t tmpfs tmpfs "$root/tmp"
+    # /tmp stays on the disk, because the tests of containers copy all of .env into it.
     mount -t tmpfs tmpfs "$root/run"
     # /sys comes without the file systems below it: the sandbox must start without cgroups.
     for path in /proc /dev /dev/pts /dev/shm /sys /etc/hosts "$PWD"; do share "$path"; done
